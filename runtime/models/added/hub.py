@@ -16,16 +16,19 @@ from typing import Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, config_folder, read_config
+from drlctl.runtime.models.added.published import CONFIG, MODULES, POOLING, PREPROCESSOR, config_folder, read_config
 
 log = logging.getLogger(__name__)
 
 SCHEME = "hf://"
 WEIGHTS = "model.safetensors"
+TOKENS = "last_hidden_state"
+"""The output of an encoder of transformers, with a vector for each token."""
 
 _TARGET = re.compile(rf"{SCHEME}(?P<repository>[\w.-]+/[\w.-]+)(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?")
 _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
+_CONFIGURATIONS = (CONFIG, PREPROCESSOR, MODULES, POOLING)
 _CACHES = ("past_key_values", "cache_params")
 """Outputs of transformers that only speed up a further call."""
 _FOR_TRAINING = "masked_spec_embed"
@@ -40,6 +43,8 @@ class Fetched(NamedTuple):
     folder: Path
     """The folder with the configuration, and with the weights for `network`."""
     onnx_file: Path | None
+    original: Path | None = None
+    """The folder with the pooling of the model from which the ONNX file was converted."""
 
 
 def fetch(target: str) -> Fetched:
@@ -59,7 +64,7 @@ def fetch(target: str) -> Fetched:
 
     weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
     if weights and CONFIG in files and not parts["path"]:
-        folder = get(CONFIG, PREPROCESSOR)[0].parent
+        folder = get(*_CONFIGURATIONS)[0].parent
         _loadable_config(folder, target)
         get(*weights)
         return Fetched(name, folder, None)
@@ -69,8 +74,23 @@ def fetch(target: str) -> Fetched:
     place = posixpath.dirname(path)
     [onnx_file] = get(path)
     get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
-    get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in (CONFIG, PREPROCESSOR)))
-    return Fetched(name, config_folder(onnx_file), onnx_file)
+    get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in _CONFIGURATIONS))
+    folder = config_folder(onnx_file)
+    if MODULES in files or weights:  # beside weights, a configuration names the model with which the training began
+        return Fetched(name, folder, onnx_file)
+    return Fetched(name, folder, onnx_file, _fetch_original_pooling(read_config(folder)))
+
+
+def _fetch_original_pooling(config: Mapping[str, Any]) -> Path | None:
+    """Download the pooling of the text model that a converted one names as its source, and return its folder.  None if there is none."""
+    if not config.keys() >= {"_name_or_path", "vocab_size"}:
+        return None
+    repository = str(config["_name_or_path"])
+    try:
+        download(repository, POOLING)
+        return download(repository, MODULES).parent
+    except (UnknownModel, PeerLost):
+        return None  # `add_spec` warns of an encoder without a pooling
 
 
 def download(repository: str, file: str, revision: str | None = None) -> Path:
@@ -79,10 +99,16 @@ def download(repository: str, file: str, revision: str | None = None) -> Path:
         return Path(hub.hf_hub_download(repository, file, revision=revision))
 
 
-def network(folder: str) -> Any:
-    """The trained network of transformers or timm in a folder, in float32 and evaluation mode.  Raises InvalidModel and MissingExtra."""
+def network(folder: str, is_pooled: bool = False) -> Any:
+    """The trained network of transformers or timm in a folder, in float32 and evaluation mode.
+
+    `is_pooled`: it returns only the tokens' vectors, because `pooler_output` looks like the sentence embedding, but is none.
+    Raises InvalidModel and MissingExtra.
+    """
     config = _loadable_config(Path(folder), folder)
     made = _timm_network(folder) if "pretrained_cfg" in config else _transformers_network(folder, str(config["architectures"][0]))
+    if is_pooled:
+        made.register_forward_hook(lambda _module, _inputs, outputs: {TOKENS: outputs[TOKENS]})
     return made.float().eval()
 
 

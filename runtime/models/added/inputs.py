@@ -35,7 +35,7 @@ _FAMILIES = {
 
 
 def module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
-    """The inputs of a PyTorch module, which is exported with fixed shapes: those of the arrays, of the options, or of a picture's size.
+    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of a picture's size.
 
     Raises InvalidConfig if nothing says them, and InvalidDataset for arrays that messages cannot carry.
     """

@@ -9,7 +9,7 @@ import ast
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -22,6 +22,8 @@ from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
+MODULES = "modules.json"
+POOLING = "1_Pooling/config.json"
 METADATA = "metadata of Ultralytics"
 
 T = TypeVar("T")
@@ -66,12 +68,17 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """The entries of a JSON object that are not null.  Python's parser is needed, because transformers writes `Infinity`."""
+    """The entries of a JSON object that are not null."""
+    return {key: value for key, value in _parse(path, dict[str, Any]).items() if value is not None}
+
+
+def _parse(path: Path, kind: type[T]) -> T:
+    """The content of a JSON file.  Python's parser is needed, because transformers writes `Infinity`."""
     try:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as exc:
         raise InvalidModel(f"cannot read {path} as JSON: {exc}; correct or remove it") from exc
-    return {key: value for key, value in _checked(content, dict[str, Any], path).items() if value is not None}
+    return _checked(content, kind, path)
 
 
 def _checked(content: object, kind: type[T], place: object) -> T:
@@ -259,6 +266,31 @@ def _meaning(config: _Transformers) -> Settings:
     elif answer is None or config.problem_type == "regression" or len(config.id2label) == 1:  # one output may be a score of any kind
         return Settings(answer="tensors")
     return Settings(answer=answer, output="logits", scores="logits", classes=classes)
+
+
+# ----------------------------------------------------------------
+# sentence-transformers: modules.json
+
+
+def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
+    """The mode of a sentence embedding's pooling, followed by "Normalize" if it has that step.  Empty if the folder declares no pooling.
+
+    Raises InvalidModel for other steps or modes, because the embedding would not be the maker's without them.
+    """
+    if not (folder / MODULES).is_file():
+        return ()
+    steps = [str(module.get("type")).rpartition(".")[2] for module in _parse(folder / MODULES, list[dict[str, Any]])]
+    if "Pooling" not in steps:
+        return ()
+    config = _read(folder / POOLING)
+    flags = "+".join(key for key in config if key.startswith("pooling_mode_") and config[key])  # older versions have one for each mode
+    mode = re.sub("pooling_mode_|_tokens?", "", str(config.get("pooling_mode", flags)))
+    if mode not in known_modes or steps[2:] not in ([], ["Normalize"]) or not config.get("include_prompt", True):
+        raise InvalidModel(
+            f"drlctl pools all tokens in one mode and normalises, but {folder / MODULES} has the steps {steps} with {config}; export the"
+            " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --answer tensors"
+        )
+    return mode, *steps[2:]
 
 
 # ----------------------------------------------------------------

@@ -17,7 +17,7 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, Reading
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.extras import needs_extra
@@ -40,13 +40,14 @@ from drlctl.runtime.models.added.inputs import (
     with_channels,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
-from drlctl.runtime.models.added.published import config_folder, published_settings
+from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling
 from drlctl.runtime.models.datasets import check_exists, detect
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
+from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
 from drlctl.runtime.models.graph.untouched import in_onnx_runtime
 from drlctl.runtime.models.spec.options import ModelOptions, default_name
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
@@ -71,6 +72,7 @@ class _Network(NamedTuple):
     model: onnx.ModelProto | None = None
     factory: str | None = None
     arguments: dict[str, Any] | None = None
+    pooling: tuple[str, ...] = ()
 
 
 class _Data(NamedTuple):
@@ -150,17 +152,24 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 def _find_network(target: str, options: ModelOptions) -> _Network:
     name = Path(target).stem
     path = Path(target)
-    folder = None
+    folder = config_folder(path)
+    original = None
     if target.startswith(hub.SCHEME):
-        name, folder, file = hub.fetch(target)
+        name, folder, file, original = hub.fetch(target)
         if file is None:
-            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments={"folder": str(folder)})
+            pooling = _find_pooling(folder, options)
+            arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
+            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling)
         path = file
     if path.is_file():
         if options.weights:
             raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
         model = onnx_file.read_graph(path)
-        published = published_settings(folder or config_folder(path), {entry.key: entry.value for entry in model.metadata_props})
+        outputs = [value.name for value in model.graph.output]
+        may_need_pooling = EMBEDDING not in outputs and outputs[0] in (hub.TOKENS, "token_embeddings")
+        if may_need_pooling and (pooling := _find_pooling(original or folder, options)):
+            append_pooling(model.graph, pooling)
+        published = published_settings(folder, {entry.key: entry.value for entry in model.metadata_props})
         labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
         return _Network(path.name if name in ZOO else name, [labels, *published], model=model)
     if target in ZOO:
@@ -173,6 +182,11 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
             f" {', '.join(ZOO)}"
         )
     return _Network(f"{module}.{name}" if name in ZOO else name, [], factory=target)
+
+
+def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
+    """The maker's pooling, unless the user wants another answer than an embedding."""
+    return read_pooling(folder, STEPS) if options.settings.answer in (None, "embedding") else ()
 
 
 def _find_data(options: ModelOptions, network: _Network) -> _Data:
@@ -195,6 +209,7 @@ def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelS
         graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
         input=spec_of(np.empty(0)),
         variants=("fp32",),
+        pooling=network.pooling,
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
@@ -310,6 +325,10 @@ def _with_meaning(
             " and leave `classes` out, or rename the outputs with --classes"
         )
     warnings: tuple[str, ...] = ()
+    if EMBEDDING in seen.outputs and not spec.has_labels:
+        in_file = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
+    elif hub.TOKENS in seen.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
+        warnings = ("no output is a sentence embedding, because the model comes without modules.json, which declares the pooling",)
     try:
         sources, reading = find_meaning(given, [in_file, *network.published], seen)
     except InvalidInput as exc:

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.models.graph.onnx_file import last_operators
+from drlctl.runtime.models.graph.pooling import pool_answers
 from drlctl.runtime.models.learn.export import export_graph, in_pytorch
 from drlctl.runtime.models.learn.trained_network import own_network
 from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -26,7 +27,7 @@ def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str,
     Only the exported graph shows whether such a number is a probability.  Several scores show that by their sum.
     """
     network = own_network(spec)
-    outputs = in_pytorch(network)(inputs)
+    outputs = pool_answers(in_pytorch(network), spec.pooling, list(spec.inputs))(inputs)
     if all(tensor.size != 1 for tensor in outputs.values()):
         return outputs, {}
     model = export_graph(network, list(map(torch.tensor, inputs)), keeps_names=False)

@@ -5,16 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import onnx
 import torch
 from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.models.building.any_length import check_lengths
 from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
 from drlctl.runtime.models.building.comparison import Tensors
 from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
 from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.graph.onnx_file import tensor_type
+from drlctl.runtime.models.graph.pooling import append_pooling, pool_answers
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.export import export_graph, in_pytorch
 from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_features
@@ -56,12 +60,32 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
         else:
             networks = {DENSE: untrained_network(spec, len(classes), inputs)}
         progress("exporting", share)
-        forms = {name: export_network(spec, network, inputs) for name, network in networks.items()}
+        untouched = pool_answers(in_pytorch(networks[DENSE]), spec.pooling, list(spec.inputs))
+        forms = {}
+        if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
+            try:
+                form = export_network(spec, networks[DENSE], inputs, is_varying=True)
+                check_lengths(form.model, untouched, inputs)
+                spec = _adopt_shapes(spec, form.model.graph)
+                forms = {DENSE: form}
+            except InvalidModel as exc:
+                spec = replace(spec, warnings=(*spec.warnings, f"it takes only inputs of length {spec.input.shape[1]}, because {exc}"))
+        forms = forms or {name: export_network(spec, network, inputs) for name, network in networks.items()}
         for name, form in forms.items():
             if spec.num_exits and len(form.model.graph.output) == 1:  # torch.fx could not trace the network
                 forms[name] = form._replace(model=add_graph_exits(form.model, train, spec.num_exits, len(classes)))
-        original = Original(forms, in_pytorch(networks[DENSE]), convert)
+        original = Original(forms, untouched, convert)
         write_model(spec, original, classes, splits, directory, lambda phase, done: progress(phase, share + (1 - share) * done))
+
+
+def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:
+    """The specification whose inputs and outputs have the variable axes of the graph."""
+    outputs = zip(spec.own_outputs, graph.output, strict=False)  # of exits, which have one shape, the specification has only the last
+    return replace(
+        spec,
+        own_inputs=tuple(map(tensor_type, graph.input)),
+        own_outputs=tuple(replace(tensor_type(value), name=own.name) for own, value in outputs),
+    )
 
 
 def _with_fitted_labels(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
@@ -78,12 +102,14 @@ def _with_fitted_labels(spec: ModelSpec, classes: tuple[str, ...], splits: dict[
     return replace(spec, notes=tuple(dict.fromkeys((*spec.notes, AGREEMENT)))), labelled
 
 
-def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors) -> Exported:
+def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors, *, is_varying: bool = False) -> Exported:
     """The graph of a network, with its size.  Raises InvalidModel like `export_graph`."""
     network.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]  # else a flatten is exported as a gather
     tensors = [torch.tensor(each) for each in inputs]
     flops = count_flops(network, [tensor.clone() for tensor in tensors])  # a network may change its inputs
-    model = export_graph(network, tensors, tuple(spec.inputs), keeps_names=not spec.is_untouched)
+    model = export_graph(network, tensors, tuple(spec.inputs), keeps_names=not spec.is_untouched, is_varying=is_varying)
+    if spec.pooling:
+        append_pooling(model.graph, spec.pooling)
     return Exported(model, count_parameters(network), flops)
 
 

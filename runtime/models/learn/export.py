@@ -77,12 +77,13 @@ def is_listed(answer: Any) -> bool:
 
 
 def export_graph(
-    network: nn.Module, example: Example, input_names: Sequence[str] = ("input",), *, keeps_names: bool = True
+    network: nn.Module, example: Example, input_names: Sequence[str] = ("input",), *, keeps_names: bool = True, is_varying: bool = False
 ) -> onnx.ModelProto:
     """Export a network with one example to a graph with inferred shapes.
 
     The network is switched to evaluation mode.  `exit_outputs` says which outputs are exits; a dictionary, dataclass or nested list is one
     answer, whose tensors keep their names unless `keeps_names` is false; a name such as `mean` can collide with an inner one.
+    `is_varying`: the first two axes of each input may have any length, unless the network's code fixes it.
     torch's exporter folds batch normalisation into the convolution before it.
     Raises InvalidModel if the network fails on the example, returns something else, or cannot be exported.
     """
@@ -91,10 +92,22 @@ def export_graph(
     listed = is_listed(answer)
     names = None if listed else [name if keeps_names else f"answer.{name}" for name in name_tensors(answer)]
     exported = network if listed else _ListedAnswer(network).eval()
+    shapes = None
+    if is_varying:
+        inputs = tuple(torch.cat([tensor, tensor]) for tensor in inputs)  # the exporter fixes every axis of length 1
+        shapes = (tuple(dict.fromkeys(range(tensor.ndim)[:2], torch.export.Dim.AUTO) for tensor in inputs),)
+        exported = _ListedAnswer(network).eval()
     try:
         with _quiet(), sdpa_kernel(SDPBackend.MATH):  # others lay out masked attention differently than the exported operators
             program = torch.onnx.export(
-                exported, inputs, dynamo=True, verbose=False, opset_version=OPSET, input_names=list(input_names), output_names=names
+                exported,
+                inputs,
+                dynamo=True,
+                verbose=False,
+                opset_version=OPSET,
+                input_names=list(input_names),
+                output_names=names,
+                dynamic_shapes=shapes,
             )
         assert program is not None
         model = onnx.shape_inference.infer_shapes(program.model_proto, strict_mode=True)

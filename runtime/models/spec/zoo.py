@@ -71,6 +71,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     own_inputs: tuple[TensorType, ...] = ()
     """The inputs of a trained network that a user has added.  `input` and `further_inputs` are those of a typical request."""
     own_outputs: tuple[TensorType, ...] = ()
+    pooling: tuple[str, ...] = ()
+    """How a sentence embedding follows from a factory's network (runtime/models/graph/pooling.py).  An imported graph contains this."""
     has_exits: bool = False
     """Whether the outputs of such a network are exits, the shallowest first."""
     dataset: str | None = None
