@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import json
+import logging
 import math
 import re
 from collections.abc import Collection, Mapping
@@ -19,6 +20,8 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
+
+log = logging.getLogger(__name__)
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
@@ -347,24 +350,32 @@ def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
 # ----------------------------------------------------------------
 # Metadata of the ONNX file
 
-_NAMES_KEY = re.compile(r"((class|label)[_ -]?)?(names|labels)|classes|categories|id2label|idx_to_class", re.IGNORECASE)
+_NAMES_KEY = re.compile(
+    r"((class|label)[_ -]?)?(names|labels)|classes|categories|id2label|label2id|idx_to_class|class_to_idx|class_indices", re.IGNORECASE
+)
 _NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)
 """The errors of `ast.literal_eval`."""
 
 
 def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
-    """The names under the usual keys: a list or a map from numbers, in JSON or Python, or names between commas or on lines."""
-    sources = []
+    """The names under the usual keys.  These keys are no standard, so other content is only a warning."""
     for key in filter(_NAMES_KEY.fullmatch, metadata):
-        text = metadata[key].strip()
         try:
-            names = msgspec.convert(ast.literal_eval(text), list[str] | dict[int, str], str_keys=True)
-        except (*_NO_LITERAL, msgspec.ValidationError):
-            if text.startswith(("[", "{")):
-                raise InvalidModel(f"{key!r} in the metadata must list names of classes, got {text[:40]!r}; correct or remove it") from None
-            names = [name.strip() for name in text.split("\n" if "\n" in text else ",")]
-        sources.append(Source("the metadata", Settings(classes=_names(names))))
-    return sources
+            return [Source("the metadata", Settings(classes=_names(_parse_names(metadata[key].strip()))))]
+        except (*_NO_LITERAL, msgspec.ValidationError) as exc:
+            log.warning("cannot read names of classes from %r in the metadata: %s; give them with --classes", key, exc)
+    return []
+
+
+def _parse_names(text: str) -> list[str] | dict[int, str]:
+    """Names on lines or between commas, or in JSON or Python: a list, a map from numbers, or a map to numbers."""
+    for separator in "\n,":
+        if separator in text and text[0] not in "[({'\"":
+            return [name.strip() for name in text.split(separator)]
+    names = ast.literal_eval(text)
+    if isinstance(names, dict) and 0 in names.values():
+        names = {number: name for name, number in names.items()}
+    return msgspec.convert(names, list[str] | dict[int, str], str_keys=True)
 
 
 def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:

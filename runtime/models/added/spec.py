@@ -166,8 +166,8 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
             raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
         model = onnx_file.read_graph(path)
         outputs = [value.name for value in model.graph.output]
-        may_need_pooling = EMBEDDING not in outputs and outputs[0] in (hub.TOKENS, "token_embeddings")
-        if may_need_pooling and (pooling := _find_pooling(original or folder, options)):
+        ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
+        if ends_with_tokens and (pooling := _find_pooling(original or folder, options)):
             append_pooling(model.graph, pooling)
         published = published_settings(folder, {entry.key: entry.value for entry in model.metadata_props})
         labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
