@@ -1,4 +1,4 @@
-"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of Ultralytics.
+"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of an ONNX file.
 
 If drlctl cannot reproduce a step of the maker's preprocessing, the nearest settings have the origin ASSUMED, or are left out.
 """
@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import ast
 import json
+import logging
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -20,8 +21,12 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
 
+log = logging.getLogger(__name__)
+
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
+MODULES = "modules.json"
+POOLING = "1_Pooling/config.json"
 METADATA = "metadata of Ultralytics"
 
 T = TypeVar("T")
@@ -38,7 +43,7 @@ def published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list
 
     Raises InvalidModel for a value of the wrong type.  A `config.json` of another program is ignored.
     """
-    sources = _ultralytics(metadata)
+    sources = _ultralytics(metadata) or _find_class_names(metadata)
     if folder is not None:
         config = read_config(folder)
         if (folder / PREPROCESSOR).is_file():
@@ -66,12 +71,17 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """The entries of a JSON object that are not null.  Python's parser is needed, because transformers writes `Infinity`."""
+    """The entries of a JSON object that are not null."""
+    return {key: value for key, value in _parse(path, dict[str, Any]).items() if value is not None}
+
+
+def _parse(path: Path, kind: type[T]) -> T:
+    """The content of a JSON file.  Python's parser is needed, because transformers writes `Infinity`."""
     try:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as exc:
         raise InvalidModel(f"cannot read {path} as JSON: {exc}; correct or remove it") from exc
-    return {key: value for key, value in _checked(content, dict[str, Any], path).items() if value is not None}
+    return _checked(content, kind, path)
 
 
 def _checked(content: object, kind: type[T], place: object) -> T:
@@ -81,8 +91,10 @@ def _checked(content: object, kind: type[T], place: object) -> T:
         raise InvalidModel(f"{place} has an invalid value: {exc}; correct or remove it") from exc
 
 
-def _names(labels: Mapping[int, str]) -> tuple[str, ...] | None:
+def _names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
     """Names in the order of their numbers.  None if the numbers have gaps, or the names are the placeholders of transformers."""
+    if isinstance(labels, list):
+        labels = dict(enumerate(labels))
     if sorted(labels) != list(range(len(labels))) or all(name == f"LABEL_{number}" for number, name in labels.items()):
         return None
     return tuple(labels[number] for number in range(len(labels)))
@@ -260,6 +272,31 @@ def _meaning(config: _Transformers) -> Settings:
 
 
 # ----------------------------------------------------------------
+# sentence-transformers: modules.json
+
+
+def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
+    """The mode of a sentence embedding's pooling, followed by "Normalize" if it has that step.  Empty if the folder declares no pooling.
+
+    Raises InvalidModel for other steps or modes, because the embedding would not be the maker's without them.
+    """
+    if not (folder / MODULES).is_file():
+        return ()
+    steps = [str(module.get("type")).rpartition(".")[2] for module in _parse(folder / MODULES, list[dict[str, Any]])]
+    if "Pooling" not in steps:
+        return ()
+    config = _read(folder / POOLING)
+    flags = "+".join(key for key in config if key.startswith("pooling_mode_") and config[key])  # older versions have one for each mode
+    mode = re.sub("pooling_mode_|_tokens?", "", str(config.get("pooling_mode", flags)))
+    if mode not in known_modes or steps[2:] not in ([], ["Normalize"]) or not config.get("include_prompt", True):
+        raise InvalidModel(
+            f"drlctl pools all tokens in one mode and normalises, but {folder / MODULES} has the steps {steps} with {config}; export the"
+            " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --answer tensors"
+        )
+    return mode, *steps[2:]
+
+
+# ----------------------------------------------------------------
 # timm: config.json
 
 
@@ -294,8 +331,7 @@ def _timm(config: _Timm) -> list[Source]:
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
     rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, answer="tensors")
     if config.num_classes > 1:
-        labels = config.label_names if isinstance(config.label_names, dict) else dict(enumerate(config.label_names))
-        rest = replace(rest, answer="class", scores="logits", classes=_names(labels) or _imagenet_names(config))
+        rest = replace(rest, answer="class", scores="logits", classes=_names(config.label_names) or _imagenet_names(config))
     return [geometry, Source(CONFIG, rest)]
 
 
@@ -312,7 +348,34 @@ def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
 
 
 # ----------------------------------------------------------------
-# Ultralytics: metadata of the ONNX file
+# Metadata of the ONNX file
+
+_NAMES_KEY = re.compile(
+    r"((class|label)[_ -]?)?(names|labels)|classes|categories|id2label|label2id|idx_to_class|class_to_idx|class_indices", re.IGNORECASE
+)
+_NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)
+"""The errors of `ast.literal_eval`."""
+
+
+def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
+    """The names under the usual keys.  These keys are no standard, so other content is only a warning."""
+    for key in filter(_NAMES_KEY.fullmatch, metadata):
+        try:
+            return [Source("the metadata", Settings(classes=_names(_parse_names(metadata[key].strip()))))]
+        except (*_NO_LITERAL, msgspec.ValidationError) as exc:
+            log.warning("cannot read names of classes from %r in the metadata: %s; give them with --classes", key, exc)
+    return []
+
+
+def _parse_names(text: str) -> list[str] | dict[int, str]:
+    """Names on lines or between commas, or in JSON or Python: a list, a map from numbers, or a map to numbers."""
+    for separator in "\n,":
+        if separator in text and text[0] not in "[({'\"":
+            return [name.strip() for name in text.split(separator)]
+    names = ast.literal_eval(text)
+    if isinstance(names, dict) and 0 in names.values():
+        names = {number: name for name, number in names.items()}
+    return msgspec.convert(names, list[str] | dict[int, str], str_keys=True)
 
 
 def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
@@ -326,7 +389,7 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
             return _checked(ast.literal_eval(metadata.get(key, default)), kind, place)
         except InvalidModel:
             raise
-        except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError) as exc:
+        except _NO_LITERAL as exc:
             raise InvalidModel(f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model again") from exc
 
     size = entry("imgsz", tuple[Side, Side])

@@ -6,6 +6,7 @@ An ONNX file needs no torch.
 from __future__ import annotations
 
 import re
+import reprlib
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
@@ -16,7 +17,7 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, Reading
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.extras import needs_extra
@@ -39,13 +40,14 @@ from drlctl.runtime.models.added.inputs import (
     with_channels,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
-from drlctl.runtime.models.added.published import config_folder, published_settings
+from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling
 from drlctl.runtime.models.datasets import check_exists, detect
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
+from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
 from drlctl.runtime.models.graph.untouched import in_onnx_runtime
 from drlctl.runtime.models.spec.options import ModelOptions, default_name
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
@@ -70,6 +72,7 @@ class _Network(NamedTuple):
     model: onnx.ModelProto | None = None
     factory: str | None = None
     arguments: dict[str, Any] | None = None
+    pooling: tuple[str, ...] = ()
 
 
 class _Data(NamedTuple):
@@ -149,17 +152,24 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 def _find_network(target: str, options: ModelOptions) -> _Network:
     name = Path(target).stem
     path = Path(target)
-    folder = None
+    folder = config_folder(path)
+    original = None
     if target.startswith(hub.SCHEME):
-        name, folder, file = hub.fetch(target)
+        name, folder, file, original = hub.fetch(target)
         if file is None:
-            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments={"folder": str(folder)})
+            pooling = _find_pooling(folder, options)
+            arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
+            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling)
         path = file
     if path.is_file():
         if options.weights:
             raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
         model = onnx_file.read_graph(path)
-        published = published_settings(folder or config_folder(path), {entry.key: entry.value for entry in model.metadata_props})
+        outputs = [value.name for value in model.graph.output]
+        ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
+        if ends_with_tokens and (pooling := _find_pooling(original or folder, options)):
+            append_pooling(model.graph, pooling)
+        published = published_settings(folder, {entry.key: entry.value for entry in model.metadata_props})
         labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
         return _Network(path.name if name in ZOO else name, [labels, *published], model=model)
     if target in ZOO:
@@ -172,6 +182,11 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
             f" {', '.join(ZOO)}"
         )
     return _Network(f"{module}.{name}" if name in ZOO else name, [], factory=target)
+
+
+def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
+    """The maker's pooling, unless the user wants another answer than an embedding."""
+    return read_pooling(folder, STEPS) if options.settings.answer in (None, "embedding") else ()
 
 
 def _find_data(options: ModelOptions, network: _Network) -> _Data:
@@ -194,6 +209,7 @@ def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelS
         graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
         input=spec_of(np.empty(0)),
         variants=("fp32",),
+        pooling=network.pooling,
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
@@ -302,7 +318,17 @@ def _with_meaning(
     types, seen = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
     in_file = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
+    declared = merge(network.published)[0].classes
+    if _are_names(declared) and in_file.settings.classes not in (None, declared) and not given.settings.classes:
+        raise InvalidDataset(
+            f"`classes` in {data.source} differ from the network's own, {reprlib.repr(declared)}; number the labels in that order"
+            " and leave `classes` out, or rename the outputs with --classes"
+        )
     warnings: tuple[str, ...] = ()
+    if EMBEDDING in seen.outputs and not spec.has_labels:
+        in_file = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
+    elif hub.TOKENS in seen.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
+        warnings = ("no output is a sentence embedding, because the model comes without modules.json, which declares the pooling",)
     try:
         sources, reading = find_meaning(given, [in_file, *network.published], seen)
     except InvalidInput as exc:
@@ -322,8 +348,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     """The types of the network's outputs, and its trial run.  Of exits, only the last one counts."""
     inputs = OwnInputs(spec).convert(example)
     if network.model is None:
-        outputs = _torch().outputs_for(spec, inputs)
-        last = {}
+        outputs, last = _torch().try_module(spec, inputs)
         types = tuple(TensorType(name=name, dtype=spec_of(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
     else:
         types = tuple(map(onnx_file.tensor_type, onnx_file.without_maps(network.model).graph.output))
@@ -332,7 +357,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     for tensors in (example, list(outputs.values())):
         check_fits(tensors)
     if spec.has_exits:
-        kinds = {(tensor.shape, last.get(name) == "Softmax") for name, tensor in outputs.items()}
+        kinds = {(tensor.shape, last.get(name) in ("Softmax", "Sigmoid")) for name, tensor in outputs.items()}
         if len(outputs) < 2 or len(kinds) > 1:
             shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
             raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
@@ -342,7 +367,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
 
 
 def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
-    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names that they have.
+    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names.
 
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
     """
@@ -351,10 +376,10 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
         return []
     folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
     known, origins = merge(sources)
-    count = list(seen.outputs.values())[reading.outputs[0]].size
+    count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
         return [] if known.classes else [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
-    if known.classes and (origins["classes"] == OPTION or len(folders) != count or not set(folders).isdisjoint(known.classes)):
+    if known.classes and (origins["classes"] == OPTION or _are_names(known.classes) or set(folders) <= set(known.classes)):
         return []
     if len(folders) != count:
         raise InvalidModel(
@@ -362,6 +387,11 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
             " without labels (--unlabelled), or train a new last layer with `drlctl models build`"
         )
     return [Source(ASSUMED, Settings(classes=folders))]
+
+
+def _are_names(classes: Sequence[str] | None) -> bool:
+    """Whether classes have more than the numbers that converters write if they know no names."""
+    return not all(map(str.isdecimal, classes or ()))
 
 
 def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
