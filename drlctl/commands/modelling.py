@@ -58,8 +58,8 @@ def add_command(
     unlabelled: Annotated[
         str,
         typer.Option(
-            help="Data without labels: a folder of pictures or WAV files, or arrays in a file of numpy.savez. Agreement with the untouched"
-            " model is measured [default: none]."
+            help="Data without labels: a folder of pictures or WAV files, or arrays in a file of numpy.savez. Lossy choices are"
+            " tested on them [default: none]."
         ),
     ] = "",
     example: Annotated[

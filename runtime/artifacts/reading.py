@@ -50,10 +50,6 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
         gain, offset = BINARY_TO_PAIR[self.scores]
         return values * gain + offset
 
-    def choose_class(self, scores: np.ndarray) -> np.ndarray:
-        """The model's scores [..., C], or [..., 1] if it is binary -> the most likely class, int64 [...]."""
-        return np.asarray(self.expand_scores(scores).argmax(axis=-1))
-
     def logits(self, scores: np.ndarray) -> np.ndarray:
         """Scores [..., C] of classes that exclude each other -> finite logits, float64 [..., C]."""
         values = self.expand_scores(scores)

@@ -74,7 +74,7 @@ def kind_of(manifest: Manifest) -> Kind:
         if manifest.answer == BOXES:
             return kind.summarise([find_objects(outputs, reading, manifest.frame[:2])])
         if manifest.answer == CLASS:
-            return reading.choose_class(outputs[reading.outputs[0]].reshape(-1))
+            return kind.summarise([reading.expand_scores(outputs[reading.outputs[0]])])
         if manifest.answer == LABELS:
             return kind.summarise([reading.probabilities(outputs[reading.outputs[0]], LABELS)])
         return kind.summarise([outputs[index] for index in reading.outputs])

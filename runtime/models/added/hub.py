@@ -43,8 +43,6 @@ class Fetched(NamedTuple):
     folder: Path
     """The folder with the configuration, and with the weights for `network`."""
     onnx_file: Path | None
-    original: Path | None = None
-    """The folder with the pooling of the model from which the ONNX file was converted."""
 
 
 def fetch(target: str) -> Fetched:
@@ -75,22 +73,7 @@ def fetch(target: str) -> Fetched:
     [onnx_file] = get(path)
     get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
     get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in _CONFIGURATIONS))
-    folder = config_folder(onnx_file)
-    if MODULES in files or weights:  # beside weights, a configuration names the model with which the training began
-        return Fetched(name, folder, onnx_file)
-    return Fetched(name, folder, onnx_file, _fetch_original_pooling(read_config(folder)))
-
-
-def _fetch_original_pooling(config: Mapping[str, Any]) -> Path | None:
-    """Download the pooling of the text model that a converted one names as its source, and return its folder.  None if there is none."""
-    if not config.keys() >= {"_name_or_path", "vocab_size"}:
-        return None
-    repository = str(config["_name_or_path"])
-    try:
-        download(repository, POOLING)
-        return download(repository, MODULES).parent
-    except (UnknownModel, PeerLost):
-        return None  # `add_spec` warns of an encoder without a pooling
+    return Fetched(name, config_folder(onnx_file), onnx_file)
 
 
 def download(repository: str, file: str, revision: str | None = None) -> Path:

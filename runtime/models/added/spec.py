@@ -153,9 +153,8 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
     name = Path(target).stem
     path = Path(target)
     folder = config_folder(path)
-    original = None
     if target.startswith(hub.SCHEME):
-        name, folder, file, original = hub.fetch(target)
+        name, folder, file = hub.fetch(target)
         if file is None:
             pooling = _find_pooling(folder, options)
             arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
@@ -167,7 +166,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         model = onnx_file.read_graph(path)
         outputs = [value.name for value in model.graph.output]
         ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
-        if ends_with_tokens and (pooling := _find_pooling(original or folder, options)):
+        if ends_with_tokens and (pooling := _find_pooling(folder, options)):
             append_pooling(model.graph, pooling)
         published = published_settings(folder, {entry.key: entry.value for entry in model.metadata_props})
         labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
@@ -328,7 +327,10 @@ def _with_meaning(
     if EMBEDDING in seen.outputs and not spec.has_labels:
         in_file = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
     elif hub.TOKENS in seen.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
-        warnings = ("no output is a sentence embedding, because the model comes without modules.json, which declares the pooling",)
+        warnings = (
+            "no output is a sentence embedding, because the model comes without modules.json, which declares the pooling;"
+            " add it from the repository of its maker",
+        )
     try:
         sources, reading = find_meaning(given, [in_file, *network.published], seen)
     except InvalidInput as exc:

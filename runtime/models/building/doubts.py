@@ -25,7 +25,7 @@ def doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) ->
             " --answer labels if several can be right"
         )
     if labels is not None and len(set(labels.tolist())) > 1:
-        found += _about_accuracy(manifest, manifest.reading.choose_class(scores), labels)
+        found += _about_accuracy(manifest, manifest.reading.expand_scores(scores).argmax(axis=1), labels)
     return found
 
 

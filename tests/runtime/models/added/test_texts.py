@@ -81,13 +81,8 @@ def test_a_pooling_that_would_not_be_the_makers_is_refused(config: dict[str, Any
     assert len(add_spec(file, ModelOptions(settings=Settings(answer="tensors"))).own_outputs) == 1
 
 
-def test_a_converted_file_has_the_pooling_of_its_original_or_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_atomically(tmp_path / "me/copy/config.json", b'{"_name_or_path": "maker/net", "vocab_size": 4}')
-    file = write_encoder(tmp_path / "me/copy")
-    declare(tmp_path / "maker/net", {"pooling_mode": "cls"})
-    monkeypatch.setattr(hub, "_listing", lambda *_: ({"config.json", "net.onnx"}, None))
-    monkeypatch.setattr(hub, "download", lambda repository, name, *_: tmp_path / repository / name)
-    assert add_spec("hf://me/copy", ModelOptions()).answer == "embedding"
+def test_an_encoder_that_declares_no_pooling_gets_a_warning(tmp_path: Path) -> None:
+    file = write_encoder(tmp_path)
     assert "no output is a sentence embedding" in add_spec(file, ModelOptions()).warnings[0]
 
 
