@@ -63,7 +63,9 @@ class Experiment:
         self._rng = random.Random(1)
 
     def start(self, tier: str, *options: object) -> None:
-        self._site.start(tier, tier, "node", "--tier", tier, "--model-dir", self._model_dir, *options)
+        self._site.start(
+            tier, tier, "node", "--tier", tier, "--model-dir", self._model_dir, "--set=workload.max_changed_answers=1", *options
+        )
 
     def play(self, label: str, number: int = 20, decision: Decision | None = None) -> None:
         """Send a photograph each second, and print who decided, where it was computed, and the speeds that the device knows."""

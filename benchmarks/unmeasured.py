@@ -22,7 +22,7 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds, profile_at_speeds
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.variation import with_edge_load
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
@@ -71,7 +71,9 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
     )
     per_s = between(0.5, 30)
     deadline_s = 2.0 if rng.random() < 2 / 3 else between(0.15, 0.75)
-    workload = WorkloadConfig(num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s)
+    workload = WorkloadConfig(
+        num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s, max_changed_answers=1
+    )
     scenario = within_profile(Scenario(name="random", topology=topology, workload=workload), profile)
     others = max(0.0, rng.uniform(-0.9, 0.9))
     return World(replace(scenario, background=with_edge_load(scenario, profile, others)), profile, speeds, per_s * device_s)
@@ -107,7 +109,7 @@ def main() -> None:
     worlds, rows = [], []
     for model_dir in given.model_dirs:
         reference = reference_profile(model_dir, PICTURE_CODECS)
-        bundle = generalist_for(reference)
+        bundle = generalist_for(reference, load_scenario("local", settings=["workload.max_changed_answers=1"]))
         for _ in range(given.worlds):
             worlds.append(draw_world(reference, rng))
             rows.append(costs_in(worlds[-1], bundle))

@@ -43,6 +43,8 @@ from drlctl.runtime.transport.frames import num_bytes
 CONFIDENCE = 0.95
 MIN_PER_CLASS = 10
 """Fewer examples of a class are not enough evidence.  Ten unchanged answers give a bound of 26 %, and 299 one of 1 %."""
+MAX_PER_CLASS = 600
+"""So many unchanged answers give a bound of 0.5 %."""
 NUM_WITHOUT_BOUND = 30
 """If there is not enough evidence, only so many examples are tested, for a first impression."""
 TENSOR_CODECS = ("fp16", "int8")
@@ -85,12 +87,17 @@ def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors],
         return
     progress("choosing examples for the test of lossy choices", 0.7)
     distinct = _choose_distinct(engine, examples, seen)
-    lack = _describe_lack(manifest, Counter(itertools.chain(*distinct.values())))
-    chosen = list(distinct)
+    counts = Counter(itertools.chain(*distinct.values()))
+    lack = _describe_lack(manifest, counts)
     if lack:
-        chosen = chosen[:NUM_WITHOUT_BOUND]
-    progress(f"testing {len(choices)} lossy choices on {len(chosen)} examples", 0.8)
-    trials = map_in_threads(partial(_try_choices, engine, choices, examples), chosen or [0])
+        chosen = list(distinct)[:NUM_WITHOUT_BOUND]
+    else:
+        chosen = _limit_per_class(distinct, min(MAX_PER_CLASS, *counts.values()))
+    timed = chosen or [0]  # any example shows what a choice saves
+    trials = []
+    for start in range(0, len(timed), NUM_WITHOUT_BOUND):
+        progress("testing lossy choices", 0.75 + 0.25 * start / len(timed))
+        trials += map_in_threads(partial(_try_choices, engine, choices, examples), timed[start : start + NUM_WITHOUT_BOUND])
     evidence = {}
     for choice, results in zip(choices, zip(*trials, strict=True), strict=True):
         counted = [trial for trial in results if trial.classes and chosen]
@@ -174,6 +181,17 @@ def _choose_distinct(engine: Engine, examples: Examples, seen: Sequence[Tensors]
         sketches[example.classes].append(example.sketch)
         distinct[index] = example.classes
     return distinct
+
+
+def _limit_per_class(distinct: dict[int, frozenset[int]], most: int) -> list[int]:
+    """The examples that are among the first `most` with their classes.  More would take time, and the rarest class limits the bound."""
+    taken = Counter[frozenset[int]]()
+    chosen = []
+    for index, classes in distinct.items():
+        taken[classes] += 1
+        if taken[classes] <= most:
+            chosen.append(index)
+    return chosen
 
 
 def _inspect(engine: Engine, inputs: Tensors) -> _Example:

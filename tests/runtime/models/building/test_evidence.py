@@ -114,7 +114,7 @@ def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path
     engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(90) for lamp in (RED, BLUE, None)])
     evidence = engine.manifest.evidence["int8"]
     assert evidence.num_changed == 0
-    assert evidence.num_examples == 270 - 270 // 6, "the calibration has seen a sixth"
+    assert 200 < evidence.num_examples <= 270 - 270 // 6, "the calibration has seen a sixth"
     assert 3 / 90 < evidence.bound < 0.05
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
     (setting,) = (word for word in capsys.readouterr().out.split() if word.startswith("workload.max_changed_answers"))
@@ -125,9 +125,9 @@ def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path
 
 def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_int8: Callable[..., None]) -> None:
     break_int8("head", 1, 0)
-    pictures = [draw(seed, lamp) for lamp, count in ((RED, 150), (None, 150), (BLUE, 16)) for seed in range(count)]
+    pictures = [draw(seed, lamp) for lamp, count in ((RED, 60), (None, 60), (BLUE, 16)) for seed in range(count)]
     evidence = add_classifier(tmp_path, pictures).manifest.evidence["int8"]
-    assert 0 < evidence.num_changed < 0.07 * evidence.num_examples
+    assert evidence.num_examples == 3 * evidence.num_changed, "each class has as many examples as the rarest"
     assert (evidence.bound, evidence.worst_class) == (1, f"blue: {evidence.num_changed} of {evidence.num_changed}")
     assert not any("int8" in choice for choice in list_choices(tmp_path, "workload.max_changed_answers=0.5"))
 
