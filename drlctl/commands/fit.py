@@ -100,7 +100,7 @@ def command(
     settings: SetOption = None,
     build: Annotated[bool, typer.Option("--build/--no-build", help="Build a new version of the model from the result.")] = True,
     release: Annotated[
-        bool, typer.Option("--release", help="Roll that version out to the site if it is better on the held-back data.")
+        bool, typer.Option("--release", help="Roll that version out to the site if it is better, and harms no class or client.")
     ] = False,
     trial: Annotated[bool, typer.Option("--trial/--no-trial", help="With --release: try it on a quarter of the requests first.")] = True,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,

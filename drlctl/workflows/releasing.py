@@ -56,9 +56,9 @@ def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = 
 def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> tuple[Release, Order]:
     """Order the rollout of a trained version.
 
-    Raises InvalidRelease unless it is better than the version that the site serves, and like `publish`.
+    Raises InvalidRelease unless it is better than the version that the site serves and harms no class or client, and like `publish`.
     """
-    if not version.is_better:
+    if not version.comparison.is_better:
         raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
     releases = ReleaseFolder(site)
     served = releases.read(number).release.versions.get(version.model) if (number := releases.present()) else None

@@ -138,6 +138,7 @@ from drlctl.runtime.messages.training import (
     Gossip,
     Join,
     MaskingCost,
+    Outcomes,
     PeerState,
     Role,
     Round,
@@ -148,6 +149,7 @@ from drlctl.runtime.messages.training import (
     Tally,
     TrainingMessage,
     UpdateHeader,
+    VersionOutcomes,
 )
 from drlctl.runtime.messages.training_job import MIN_HIDDEN, Architecture, FitJob, LocalSpec, PrivacyConfig, TauSpec
 from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery

@@ -51,6 +51,8 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The other values, which a client gets once."""
     probe: tuple[float, ...] = ()
     """What the network answers with made-up weights, by which a node checks its code (runtime/training/common/probe.py). Empty: unknown."""
+    new_classes: list[Count] = []
+    """Numbers of the job's classes that the model lacks."""
 
 
 class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

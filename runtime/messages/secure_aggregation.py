@@ -16,7 +16,7 @@ import msgspec
 from drlctl.runtime.messages.training_job import MIN_HIDDEN
 
 MASKED = "masked"
-"""The compressor's name in a masked Contribution. Its one tensor is int32 [P], to be read as uint32."""
+"""The compressor's name in a masked Contribution. Its one tensor is int32, to be read as uint32 (runtime/training/secure/masker.py)."""
 PublicKey = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """X25519 public key."""
 

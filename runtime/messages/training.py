@@ -30,8 +30,11 @@ server have `peer`s that train and an `observer` that evaluates them."""
 
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
-Scoring = Literal["no", "first", "only"]
-"""Whether a client measures a round's weights on its held-back data: before its local steps, or in their place."""
+Scoring = Literal["no", "first", "only", "compare"]
+"""Whether a client measures a round's weights on its held-back data: before its local steps, or in their place.
+`compare` ends a job: the round has the job's first weights, and the client compares them with those that it has measured last."""
+Outcomes = tuple[Count, Count, Count, Count]
+"""Held-back examples that get the right answer from: neither version, only the new one, only the old one, both."""
 
 
 # ---------------------------------------------------------------- session and nodes
@@ -67,6 +70,8 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Of the files that the job divides among its clients. All nodes must have the same."""
     keeps_state: bool = False
     """Whether the node saves the job's state."""
+    left_out: list[str] = []
+    """Lines about the files and folders of its own data that a client does not read."""
 
 
 class FitInvite(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -132,6 +137,14 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             raise ValueError(f"expected at most {self.num_examples} right answers, got {self.num_right}")
 
 
+class VersionOutcomes(msgspec.Struct, frozen=True):
+    """How an old and a new version answer the same held-back examples."""
+
+    by_class: list[Outcomes]
+    """In the order of the job's classes, over all clients. Zeros if too few have answered for secure aggregation."""
+    by_client: dict[str, Outcomes] = {}
+
+
 class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The record of one global round, measured by the server. Energy is modelled."""
 
@@ -183,8 +196,10 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The MODELLED upload over the air, if the job has one. The measured times and bytes are those of the messages on the links."""
     held_back: dict[str, Tally] = {}
     """Client -> the result of the new weights on its held-back data, in a job on the clients' own data."""
-    held_back_before: dict[str, Tally] = {}
-    """The same for the job's first weights. Only the first round has it."""
+    comparison: VersionOutcomes | None = None
+    """Of the first and the last weights of such a job. Only the last round has it."""
+    left_out: dict[str, str] = {}
+    """Client, or attempt at this round -> why it does not count. Those in `missing` that were just silent are not repeated here."""
 
 
 class FitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -276,7 +291,13 @@ class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     client: Name
     num_rounds: Count
     """As in the Round."""
-    tally: Tally
+    tally: Tally | None
+    outcomes: list[Outcomes] = []
+    """In place of `tally`, if the round compares: of each class. With secure aggregation, only their sum."""
+
+    def __post_init__(self) -> None:
+        if sum(map(sum, self.outcomes)) >= 1 << 32:
+            raise ValueError("expected the outcomes of fewer than 2^32 examples")
 
 
 class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -313,7 +334,7 @@ class Declined(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Client to aggregator: no update for this round. In split training also from server to device: the round is given up."""
 
     job: str
-    client: str
+    client: Name
     round: int
     message: str
 

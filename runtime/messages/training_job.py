@@ -180,6 +180,8 @@ def _check_secure(job: FitJob) -> None:
     drawn = round(job.sample_fraction * job.data.num_clients)
     if not MIN_HIDDEN <= drawn <= MAX_HIDDEN:
         raise ValueError(f"secure aggregation needs {MIN_HIDDEN}..{MAX_HIDDEN} clients per round, got {drawn}")
+    if job.data.is_own and job.data.num_clients > MAX_HIDDEN:
+        raise ValueError(f"secure aggregation compares versions on at most {MAX_HIDDEN} clients; choose some with --client")
 
 
 MIN_HIDDEN = 3

@@ -88,7 +88,8 @@ def job_of_model(job: FitJob) -> ModelJob:
     if not sizes["num_trained"]:
         raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
     _check_step(network, example, spec.name)
-    facts = replace(facts, layout=layout_of(network), probe=probe_network(network, facts.input), **sizes)
+    new_classes = [number for number, name in enumerate(classes) if name not in known]
+    facts = replace(facts, new_classes=new_classes, layout=layout_of(network), probe=probe_network(network, facts.input), **sizes)
     return ModelJob(_changed(job, facts=facts), (weights, frozen))
 
 

@@ -6,7 +6,8 @@ import math
 from typing import TypeVar
 
 import numpy as np
-from msgspec.structs import replace
+from msgspec import convert
+from msgspec.structs import asdict, replace
 
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import (
@@ -336,14 +337,5 @@ class Participant:
 
 
 def _as_ready(request_id: int, prepared: Prepared) -> FitReady:
-    return FitReady(
-        request_id=request_id,
-        num_examples=prepared.num_examples,
-        num_parameters=prepared.num_parameters,
-        resumed_round=len(prepared.records),
-        num_held_back=prepared.num_held_back,
-        classes=prepared.classes,
-        hardware=prepared.hardware,
-        data_digest=prepared.data_digest,
-        keeps_state=prepared.keeps_state,
-    )
+    """FitReady's other fields are those of the same name in `prepared`."""
+    return convert(asdict(prepared) | {"request_id": request_id, "resumed_round": len(prepared.records)}, FitReady)

@@ -1,6 +1,6 @@
 """The results of the job of `drlctl up`: its weights are kept, and a job on the served model releases each better version.
 
-    round ends --> weights of the server --> more right on the job's held-back data? --> build --> release --> run folder
+    round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run folder
 
 The controller of such a system serves a site in a temporary folder, without keys, and the nodes take their models from its releases.
 """
@@ -14,7 +14,6 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle
@@ -97,15 +96,13 @@ class VersionReleaser:
 
     def __init__(self, job: LiveJob, site: Path, run: RunFolder) -> None:
         """Raises InvalidDataset and UnknownModel."""
-        from drlctl.runtime.training.data.job import load_job_data
+        from drlctl.workflows.jobs.version_judge import VersionJudge  # imports torch
 
         self._job = job
         self._site = site
         self._run = run
         self._first = load_manifest(ensure_model(job.config.model))
-        self._held_back = load_job_data(job.config.data, job.config.facts).test
-        self._accuracy = self._accuracy_of(*job.start)
-        """Of the version in use."""
+        self._judge = VersionJudge(job.config)
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._follow_job, name="versions", daemon=True)
 
@@ -138,12 +135,14 @@ class VersionReleaser:
 
         config = self._job.config
         weights, frozen = self._job.weights()
-        accuracy = self._accuracy_of(weights, frozen)
-        if accuracy <= self._accuracy:
-            return
         with tempfile.TemporaryDirectory(prefix=".version-", dir=self._run.path) as name:
             file = Path(name) / self._run.weights.name
             save_result(config, weights, frozen, file)
+            comparison = self._judge.compare(file)
+            if comparison.harms:
+                raise InvalidRelease(f"this version {comparison.describe()}")
+            if not comparison.is_better:
+                return
             built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
             write_manifest(with_times_of(self._first, load_manifest(built)), built)
             _, order = publish(self._site, [built], None, "direct", is_signed=False)
@@ -151,15 +150,8 @@ class VersionReleaser:
             shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
             built.rename(self._run.path / MODEL_NAME)
             file.replace(self._run.weights)
-        note(f"release {order.number}, after round {num_rounds}: {accuracy:.1%} right on the held-back data, was {self._accuracy:.1%}")
-        self._accuracy = accuracy
-
-    def _accuracy_of(self, weights: np.ndarray, frozen: np.ndarray) -> float:
-        from drlctl.runtime.training.common.network import evaluate_network, load_weights, make_job_network  # these import torch
-
-        network = make_job_network(self._job.config)
-        load_weights(network, weights, frozen)
-        return evaluate_network(network, self._held_back)[0]
+        self._judge.accept()
+        note(f"release {order.number}, after round {num_rounds}, {comparison.describe()}")
 
     def _await(self, order: Order) -> None:
         """Wait until the release is in use.  Raises InvalidRelease if it is withdrawn, and PeerLost if the system stops first."""

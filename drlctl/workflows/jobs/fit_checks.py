@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
@@ -14,12 +15,17 @@ from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.messages import FitJob
+from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.compress import find_compressor
 from drlctl.runtime.training.data.job import SENSORS, load_job_data
+from drlctl.runtime.training.data.labelled import describe_left_out
 from drlctl.runtime.training.role_assignment import NAMES_BYTES
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
+
+CLASS_BYTES = 10
+"""Room for the outcomes of one class in the record of the last round."""
 
 
 def completed(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
@@ -33,7 +39,8 @@ def completed(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
         from drlctl.runtime.training.model import job_of_model  # imports torch
 
         job, start = job_of_model(job)
-        if (size := len(msgspec.msgpack.encode(job))) > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
+        size = max(len(msgspec.msgpack.encode(job)), CLASS_BYTES * len(job.data.classes))
+        if size > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
             raise InvalidConfig(
                 f"the job with its {len(job.data.classes)} classes takes {size} bytes, at most {limit} fit; name fewer with --classes"
             )
@@ -43,10 +50,11 @@ def completed(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     from drlctl.runtime.models.networks.factories import taken_arguments  # imports torch
 
     import_from_here()
-    data = load_job_data(job.data)
+    data = load_job_data(replace(job.data, private=False))  # this host's folder gives the classes their numbers on all nodes
     _, _, channels, _, size = data.train.images.shape
     offered = taken_arguments(job.network.factory, {"channels": channels, "size": size, "num_classes": len(data.classes)})
-    return msgspec.structs.replace(job, network=msgspec.structs.replace(job.network, arguments=offered | job.network.arguments)), ()
+    network = replace(job.network, arguments=offered | job.network.arguments)
+    return replace(job, network=network, data=replace(job.data, classes=data.classes)), ()
 
 
 def check_jobs(jobs: Sequence[FitJob]) -> None:
@@ -99,6 +107,10 @@ def check_stages(job: FitJob) -> None:
 def _check_data(job: FitJob) -> None:
     spec = job.data
     num_parts = len(load_job_data(spec, job.facts).partition)
+    note(*(f"the job leaves out {line}" for line in describe_left_out(spec, job.facts)))
+    if not job.model and Path(spec.source).is_dir():
+        unused = len(load_dataset(spec.source).splits["validation"].labels)
+        note(f"without --model, the job leaves out {unused} pictures for validation: those in val, valid or validation, or else a tenth")
     if num_parts < spec.num_clients:
         raise InvalidConfig(f"{spec.source} has data of {num_parts} people, too few for {spec.num_clients} clients")
     if num_parts > spec.num_clients:

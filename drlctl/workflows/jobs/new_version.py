@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
+from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
-from drlctl.experiments.studies.fit.summary import FitSummary
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.factory import import_from_here
@@ -16,7 +16,6 @@ from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import NewVersion, build_version, ensure_model
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.federated.scores import before_and_after
 
 
 def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVersion] | None:
@@ -36,29 +35,20 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
         )
     import_from_here()
     built = build_version(job.model, folder.weights, job.data.classes, progress)
-    before, after = _accuracies(job, run.jobs[0])
     manifest = load_manifest(built.folder)
     version = TrainedVersion(
         model=job.model,
         version=manifest.version,
         old_version=job.facts.version,
         folder=str(built.folder),
-        accuracy=after,
-        old_accuracy=before,
+        comparison=run.jobs[0].comparison if job.data.is_own else _compare_here(job, folder.weights),
         notes=(*manifest.notes, *manifest.warnings),
     )
     write_json(folder.summary, msgspec.structs.replace(run, version=version))
     return version, built
 
 
-def _accuracies(job: FitJob, summary: FitSummary) -> tuple[float | None, float | None]:
-    """Of the job's first and last weights, on the same held-back examples."""
-    if job.data.is_own:
-        return before_and_after(summary.held_back_before, summary.held_back) or (None, None)
-    from drlctl.runtime.training.common.network import evaluate_network, load_weights, make_job_network  # these import torch
-    from drlctl.runtime.training.data.job import load_job_data
-    from drlctl.runtime.training.model import job_of_model
+def _compare_here(job: FitJob, weights: Path) -> VersionComparison:
+    from drlctl.workflows.jobs.version_judge import VersionJudge  # imports torch
 
-    network = make_job_network(job)
-    load_weights(network, *job_of_model(job).start)
-    return evaluate_network(network, load_job_data(job.data, job.facts).test)[0], summary.accuracy
+    return VersionJudge(job).compare(weights)

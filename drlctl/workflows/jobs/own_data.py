@@ -44,7 +44,7 @@ def run_on_machines(
             check_clients(job, clients)
             note(*doubts(job, clients), who_may_join(job, machines))
             with connect({client.name: client.edge for client in clients}) as session:
-                records = follow(session, progress, result, [client.name for client in clients if client.ready is None])
+                records = follow(session, progress, result)
             is_done = True
         finally:
             everybody.stop(erase=is_done)
@@ -80,24 +80,23 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
 
 def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
     """Lines about data that the job takes, but that its user may not expect."""
-    ready = [client.ready for client in clients if client.ready is not None]
-    is_held = np.any([_has_class(job, one) for one in ready], axis=0)
+    ready = {client.name: client.ready for client in clients if client.ready is not None}
+    is_held = np.any([_has_class(job, one) for one in ready.values()], axis=0)
     lacking = [name for name, held in zip(job.data.classes, is_held, strict=True) if not held]
-    lines = []
+    lines = [f"{name} leaves out {line}" for name, one in ready.items() for line in one.left_out]
     if lacking:
         lines.append(
             f"no client trains on {len(lacking)} of the {len(is_held)} classes, such as {lacking[0]!r}, so the network learns not to answer"
             " with them; --classes names the job's classes"
         )
-    claims = {client.name: client.ready.num_examples for client in clients if client.ready is not None}
+    claims = {name: one.num_examples for name, one in ready.items()}
     lines += [
         f"{name} counts in the average as if it had {count} examples, {job.max_claim} times the median of the others; if you trust the"
         " clients' numbers, give --set fit.max_claim=0"
         for name, count in credible_examples(claims, job.max_claim).items()
         if count < claims[name]
     ]
-    if not any(one.num_held_back for one in ready):
-        lines.append("no client holds an example back, so the accuracy stays unknown")
+    lines += [f"{name} holds no example back, so its accuracy stays unknown" for name, one in ready.items() if not one.num_held_back]
     return lines
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
 from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.experiments.studies.fit.summary import explain_left_out
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
@@ -68,11 +69,10 @@ def run_job(
     return records
 
 
-def follow(session: FitSession, progress: Progress, result: Path | None = None, absent: Collection[str] = ()) -> tuple[RoundRecord, ...]:
+def follow(session: FitSession, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
     """Start a session's job, and return the records of all rounds once it is done.  Raises like `FitSession.start` and `run`.
 
     `result`: the file for the state dict of the trained network.  A `local` job has none, because each client has its own.
-    `absent`: the clients with their own data that are away at the start.
     """
     job = session.job
     ready = session.start()
@@ -81,15 +81,16 @@ def follow(session: FitSession, progress: Progress, result: Path | None = None, 
     server = next(iter(ready))
     if job.folder and not ready[server].keeps_state:
         note(f"{server} has no --state-dir, so this job begins anew if it is interrupted")
-    away = set(absent)
+    away = set[str]()
 
     def on_record(record: RoundRecord, _: FitReport) -> None:
         if record.round <= before:
             return
         if job.data.is_own:
-            note(*(f"round {record.round} goes without {name}" for name in record.missing if name not in away))
+            reasons = explain_left_out(record)
+            note(*(f"round {record.round} goes without {name}: {reason}" for name, reason in reasons.items() if name not in away))
             note(*(f"{name} takes part from round {record.round} on" for name in record.clients if name in away))
-            away.update(record.missing)
+            away.update(reasons)
             away.difference_update(record.clients)
         progress(round_line(job, record), record.round / job.rounds)
 

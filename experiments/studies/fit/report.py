@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.fit.summary import NEAR_BEST, FitSummary
-from drlctl.runtime.messages import RoundRecord, Tally
-from drlctl.runtime.training.federated.scores import before_and_after
+from drlctl.runtime.messages import RoundRecord
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -53,12 +53,13 @@ AIR_LEGEND = ("(modelled air)", "the server got only a MODELLED noisy sum; times
 
 def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
     """The report of a run.  `rounds` by job are only for the figures."""
+    compared = run.jobs if run.version is None else (run.version,)
     return Report(
         "Training on the nodes",
         [
             Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
             Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
-            *(Section("Accuracy on held-back data", [held_back_grid(job)]) for job in run.jobs if job.held_back or job.held_back_before),
+            *(Section("Accuracy on held-back data", [comparison_grid(one.comparison)]) for one in compared if one.comparison.changes),
             *([Section("New version", [Text((run.version.describe(), *run.version.notes))])] if run.version is not None else []),
             Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
         ],
@@ -71,26 +72,26 @@ def fit_grid(jobs: Sequence[FitSummary]) -> Grid:
     return Grid(name="jobs", header=("job", *COLUMNS), rows=rows)
 
 
-def held_back_grid(job: FitSummary) -> Grid:
-    """A row for each client with its own data, and one for all that have measured both the first and the last weights."""
-
-    def share(tally: Tally | None) -> str:
-        return f"{tally.num_right / tally.num_examples:.1%}" if tally is not None else ""
-
-    before = job.held_back_before
-    after = job.held_back
-    rows = [
-        (name, str(one.num_examples), share(before.get(name)), share(after.get(name))) for name, one in sorted((before | after).items())
-    ]
-    if (both := before_and_after(before, after)) is not None:
-        count = sum(after[name].num_examples for name in before.keys() & after.keys())
-        rows.append(("together", str(count), f"{both[0]:.1%}", f"{both[1]:.1%}"))
-    return Grid(name="held-back", header=("client", "held back", "accuracy before", "accuracy after"), rows=tuple(rows))
+def comparison_grid(comparison: VersionComparison) -> Grid:
+    """A row for all held-back examples, for each class, and for each client."""
+    rows = tuple(
+        (
+            one.group,
+            str(one.num_examples),
+            f"{one.old:.1%}",
+            f"{one.new:.1%}",
+            f"{one.low:+.1%} to {one.high:+.1%}",
+            "clearly worse" if one.is_harm else "",
+        )
+        for one in comparison.changes
+    )
+    return Grid(name="held-back", header=("group", "held back", "before", "after", "change, 95 % interval", "harm"), rows=rows)
 
 
 def missing_jobs(run: FitRun) -> list[str]:
-    """A line for each job that failed, and one for those that did not finish."""
+    """A line for each job that failed and for all that rounds went without, and one for the jobs that did not finish."""
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
+    lines += [f"{job.name}: {count} of {job.rounds} rounds went without {what}" for job in run.jobs for what, count in job.left_out.items()]
     return [*lines, f"not finished: {', '.join(run.unplayed)}"] if run.unplayed else lines
 
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.summary import FitSummary, summarise_fit
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_atomically, write_json
@@ -32,23 +33,12 @@ class TrainedVersion(msgspec.Struct, frozen=True, kw_only=True):
     old_version: str
     """The one from which the job started."""
     folder: str
-    accuracy: float | None
-    old_accuracy: float | None
-    """Of the job's last and first weights, on the same held-back data.  None if no client has measured both."""
+    comparison: VersionComparison = VersionComparison()
     notes: tuple[str, ...] = ()
-
-    @property
-    def is_better(self) -> bool:
-        """Whether it has more right answers than the old one."""
-        return self.accuracy is not None and self.old_accuracy is not None and self.accuracy > self.old_accuracy
 
     def describe(self) -> str:
         """The comparison in words."""
-        subject = f"version {self.version} of {self.model}"
-        if self.accuracy is None or self.old_accuracy is None:
-            return f"{subject} cannot be compared with {self.old_version}, because no client has measured both"
-        verdict = "better" if self.is_better else "not better"
-        return f"{subject} is {verdict} than {self.old_version} on the held-back data: {self.accuracy:.1%} against {self.old_accuracy:.1%}"
+        return f"version {self.version} of {self.model} {self.comparison.describe()}"
 
 
 class FitRun(msgspec.Struct, frozen=True, kw_only=True):

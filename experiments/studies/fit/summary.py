@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, Tally, TransferSpec
+from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
+from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
+from drlctl.runtime.training.common.role import SILENT
 
 NEAR_BEST = 0.99
 """For a job without a target: the share of its best accuracy that counts as converged."""
@@ -79,9 +82,10 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Refused updates, over all rounds."""
     model: str = ""
     """The model that the job has trained, if any."""
-    held_back_before: dict[str, Tally] = {}
-    held_back: dict[str, Tally] = {}
-    """Client -> the result of the first and of the last weights on its held-back data, if it has its own."""
+    comparison: VersionComparison = VersionComparison()
+    """Of the first and the last weights, if the clients have their own data."""
+    left_out: dict[str, int] = {}
+    """A client or an attempt, with the reason -> number of rounds that went without it."""
 
 
 def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -> FitSummary:
@@ -125,9 +129,14 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -
         missing=sum(len(record.missing) for record in records),
         refused=sum(sum(record.refused.values()) for record in records),
         model=job.model,
-        held_back_before=records[0].held_back_before,
-        held_back=records[-1].held_back,
+        comparison=compare_versions(job, records[-1].comparison),
+        left_out=dict(Counter(f"{name}: {reason}" for record in records for name, reason in explain_left_out(record).items())),
     )
+
+
+def explain_left_out(record: RoundRecord) -> dict[str, str]:
+    """Client or attempt -> why the round went without it."""
+    return dict.fromkeys(record.missing, SILENT) | record.left_out
 
 
 def _mean_air(costs: Sequence[AirCost]) -> AirCost | None:

@@ -1,7 +1,7 @@
 """Reader for folders of pictures with a subfolder for each class.
 
     flowers/rose/1.png  flowers/tulip/7.jpg ...            without splits
-    flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits; `validation` (or `val`) and `test` are optional
+    flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits; `validation` and `test` are optional; see `PART_NAMES`
 
 Classes may be nested.  Each folder that contains pictures is one, named by its path, such as `garden/rose`.  The splits may also lie in
 a subfolder, as in the repositories of some data sets.
@@ -10,7 +10,8 @@ All pictures must have the same size.  They are read as greyscale if none has co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +22,16 @@ from drlctl.runtime.files import visible
 from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.pictures import Mode, are_grey, find_pictures, read_pictures
 
-_PART_NAMES = {"train": "train", "validation": "validation", "val": "validation", "test": "test"}
+PART_NAMES = {
+    "train": "train",
+    "training": "train",
+    "val": "validation",
+    "valid": "validation",
+    "validation": "validation",
+    "test": "test",
+    "testing": "test",
+}
+"""Name of a folder in lower case -> its split."""
 
 Pictures = list[tuple[Path, int]]
 """Files with their labels."""
@@ -30,7 +40,7 @@ Finder = Callable[[Path], list[Path]]
 
 def matches(path: Path) -> bool:
     """Whether at least two subfolders of the directory, or of its subfolder `train`, have pictures."""
-    return len(_class_names(_folders(path)["train"])) > 1
+    return len(_class_names(list_files(path)["train"])) > 1
 
 
 def load(path: Path) -> Dataset:
@@ -42,41 +52,67 @@ def load(path: Path) -> Dataset:
 
 def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, ...], dict[str, Pictures]]:
     """Classes, and the pictures of each split, which are not read.  Errors as for `load`.  `find`: lists the files in a folder."""
-    folders = _folders(path)
-    classes = _class_names(folders["train"], find)
+    parts = list_files(path, find)
+    classes = _class_names(parts["train"])
     if len(classes) < 2:
-        raise InvalidDataset(f"{folders['train']} must have files in at least 2 subfolders, one for each class; got {len(classes)}")
-    return classes, {part: _listing(folder, classes, find) for part, folder in folders.items()}
+        raise InvalidDataset(f"{path} must have files to train on in at least 2 subfolders, one for each class; got {len(classes)}")
+    for part, files in parts.items():
+        if not files:
+            raise InvalidDataset(f"the part {part!r} of {path} has no files in subfolders; add some or remove it")
+        if unknown := sorted(set(files.values()) - set(classes)):
+            raise InvalidDataset(f"the part {part!r} of {path} has classes {', '.join(unknown)} without files for training")
+    labels = {name: label for label, name in enumerate(classes)}
+    return classes, {part: [(file, labels[name]) for file, name in files.items()] for part, files in parts.items()}
 
 
-def _folders(path: Path) -> dict[str, Path]:
-    """The folder of each split.  If only one subfolder has them, they are taken from there."""
-    inner = [child for child in visible(path) if (child / "train").is_dir() and (child / "test").is_dir()]
-    base = inner[0] if len(inner) == 1 and not (path / "train").is_dir() else path
-    folders = {part: base / name for name, part in _PART_NAMES.items() if (base / name).is_dir()}
-    return folders if "train" in folders else {"train": path}
+def list_files(path: Path, find: Finder = find_pictures) -> dict[str, dict[Path, str]]:
+    """Split -> file -> name of its class.  The split "train" is always there.  `find`: lists the files in a folder."""
+    parts: dict[str, dict[Path, str]] = {}
+    for folder, part in _find_parts(path).items():
+        files = parts.setdefault(part, {})
+        for inner in sorted(_walk_folders(folder), key=Path.as_posix):
+            files |= dict.fromkeys(find(inner), inner.relative_to(folder).as_posix())
+    return parts
 
 
-def _class_names(folder: Path, find: Finder = find_pictures) -> tuple[str, ...]:
-    if not folder.is_dir():
-        return ()
-    names = list[str]()
-    for child in visible(folder):
-        if child.is_dir():
-            names += [child.name] if find(child) else []
-            names += [f"{child.name}/{inner}" for inner in _class_names(child, find)]
-    return tuple(sorted(names))
+def describe_unused(path: Path, find: Finder) -> list[str]:
+    """A line for each reason for which `list_files` leaves files or folders out.  Empty if it finds no example at all.
+
+    The lines name folders and suffixes, but no files, because they leave the owner's device.
+    """
+    used = {file for files in list_files(path, find).values() for file in files}
+    searched = {folder for file in used for folder in file.parents if folder.is_relative_to(path)}
+    counts: dict[str, Counter[str]] = defaultdict(Counter)
+    for entry in sorted({entry for folder in searched for entry in folder.iterdir()} - used - searched):
+        if entry.is_dir():
+            reason = "folders that are hidden, have no examples in a class, or are not called train, val, valid, validation or test"
+            counts[reason][str(entry.relative_to(path))] = sum(map(Path.is_file, entry.rglob("*")))
+        else:
+            counts["files that are hidden, of another format, or not in the folder of a class"][f"*{entry.suffix}"] += 1
+    return [f"{names.total()} file(s), as it skips {reason}: {', '.join(names):.1000}" for reason, names in counts.items()]
 
 
-def _listing(folder: Path, classes: Sequence[str], find: Finder) -> Pictures:
-    unknown = sorted(set(_class_names(folder, find)) - set(classes))
-    if unknown:
-        raise InvalidDataset(f"{folder} has classes {', '.join(unknown)} without files for training")
-    present = [(label, name) for label, name in enumerate(classes) if (folder / name).is_dir()]
-    listed = [(file, label) for label, name in present for file in find(folder / name)]
-    if not listed:
-        raise InvalidDataset(f"{folder} has no files in subfolders; add some or remove it")
-    return listed
+def _find_parts(path: Path) -> dict[Path, str]:
+    """Folder -> its split.  If only one subfolder has several splits, they are taken from there."""
+    if parts := _match_parts(path):
+        return parts
+    inner = [parts for parts in map(_match_parts, visible(path)) if len(parts) > 1]
+    return inner[0] if len(inner) == 1 else {path: "train"}
+
+
+def _match_parts(path: Path) -> dict[Path, str]:
+    """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, as beside `bus`."""
+    parts = {child: part for name, part in PART_NAMES.items() for child in visible(path, "*/") if child.name.lower() == name}
+    return parts if any(_walk_folders(child) for child, part in parts.items() if part == "train") else {}
+
+
+def _walk_folders(folder: Path) -> list[Path]:
+    """All visible folders below this one, also behind symbolic links."""
+    return [inner for child in visible(folder, "*/") for inner in (child, *_walk_folders(child))]
+
+
+def _class_names(files: dict[Path, str]) -> tuple[str, ...]:
+    return tuple(sorted(set(files.values())))
 
 
 def _read(pictures: Pictures, mode: Mode) -> Examples:

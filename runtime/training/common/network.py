@@ -149,17 +149,41 @@ def evaluation_batches(examples: Examples) -> Iterator[slice]:
     return (slice(start, start + size) for start in range(0, len(examples.labels), size))
 
 
-def evaluate_network(network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None) -> tuple[float, float]:
-    """(accuracy, mean cross entropy) of the last exit. `after` is called after each batch, and may raise to stop."""
+def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None) -> torch.Tensor:
+    """Those of the last exit, [N, C] on the CPU. `after` is called after each batch, and may raise to stop."""
     network.eval()
-    right = 0
-    loss = 0.0
+    batches = []
     with torch.no_grad():
         for rows in evaluation_batches(examples):
-            labels = torch.tensor(examples.labels[rows])
             outputs = network(torch.tensor(examples.array[rows, 0], device=device_of(network)))
-            logits = (outputs[-1] if isinstance(outputs, (list, tuple)) else outputs).cpu()
-            right += int((logits.argmax(dim=1) == labels).sum())
-            loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+            batches.append((outputs[-1] if isinstance(outputs, (list, tuple)) else outputs).cpu())
             after()
-    return right / len(examples.labels), loss / len(examples.labels)
+    return torch.cat(batches)
+
+
+def score_logits(logits: torch.Tensor, labels: np.ndarray) -> tuple[float, float]:
+    """(accuracy, mean cross entropy) of logits [N, C]."""
+    return float(_find_right(logits, labels).mean()), float(functional.cross_entropy(logits, torch.tensor(labels)))
+
+
+def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, float]:
+    """(accuracy, mean cross entropy) of the last exit."""
+    return score_logits(compute_logits(network, examples), examples.labels)
+
+
+def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new_classes: list[int]) -> np.ndarray:
+    """The Outcomes of each class, int64 [C, 4], from the logits [N, C] of two versions.
+
+    The old version never answers with one of `new_classes`. Their logits come from random weights.
+    """
+    old = old.clone()
+    old[:, new_classes] = -math.inf
+    counts = np.zeros((new.shape[1], 4), np.int64)
+    np.add.at(counts, (labels, 2 * _find_right(old, labels) + _find_right(new, labels)), 1)
+    return counts
+
+
+def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
+    """bool [N]. An answer whose logit is not finite is wrong."""
+    highest, answers = logits.max(dim=1)
+    return np.asarray(highest.isfinite().numpy() & (answers.numpy() == labels))

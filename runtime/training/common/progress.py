@@ -8,14 +8,16 @@ a round:  new weights ──add──► evaluated ──► reported ──► 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.runtime.messages import FitJob, FitPhase, FitReport, RoundRecord, Tally
+from drlctl.runtime.messages import FitJob, FitPhase, FitReport, RoundRecord
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 MAX_MESSAGE_CHARS = 500
+REASONS_BYTES = 4000
+"""Room in a record for the reasons of all that it has left out."""
 REPORT_BYTES = MAX_HEADER_BYTES - 1024
 """Limit on the records in a report, which is a header without tensors. The session requests the rest after the last record it received."""
 
@@ -33,6 +35,8 @@ class ServerProgress:
         self._requested_tau: int | None = None
         self.join_by_s = at_s + job.join_deadline_s
         """Deadline for joining. Training then begins with a quorum."""
+        self.left_out: dict[str, str] = {}
+        """For the record of the current round."""
         self.message = ""
         """The last error."""
         self.is_over = finished or (bool(records) and self._is_last(records[-1]))
@@ -90,7 +94,9 @@ class ServerProgress:
         its result is on disk once the phase is `done`.
         """
         assert self._evaluating is None, "one round is evaluated at a time"
-        self._evaluating = record
+        reasons = {name: why.encode()[: REASONS_BYTES // len(self.left_out)].decode(errors="ignore") for name, why in self.left_out.items()}
+        self.left_out = {}
+        self._evaluating = record = msgspec.structs.replace(record, left_out=reasons)
         self._failed_in_a_row = 0
         self.message = ""
         self.is_over = finished or self._is_last(record)
@@ -99,13 +105,11 @@ class ServerProgress:
         if self.is_over and not then_saved:
             self.phase = "done"
 
-    def evaluated(
-        self, accuracy: float | None, test_loss: float | None, error: str = "", held_back: Mapping[str, Tally] | None = None
-    ) -> None:
-        """Add the evaluation of the last round, or report the round without it and with an error."""
+    def evaluated(self, accuracy: float | None, test_loss: float | None, error: str = "", **fields: object) -> None:
+        """Add the evaluation of the last round, or report the round without it and with an error. `fields`: more for its record."""
         assert self._evaluating is not None, "add a round before its evaluation"
         self.message = f"round {self.num_rounds} was not evaluated: {error}" if error else self.message
-        self._publish(msgspec.structs.replace(self._evaluating, accuracy=accuracy, test_loss=test_loss, held_back=dict(held_back or {})))
+        self._publish(msgspec.structs.replace(self._evaluating, accuracy=accuracy, test_loss=test_loss, **fields))
 
     def saved(self, error: str = "") -> None:
         """The state after the last round is on disk, or could not be saved because of `error`."""
@@ -119,6 +123,7 @@ class ServerProgress:
         if self._failed_in_a_row >= self._job.max_failed_rounds:
             self.fail(f"{self._failed_in_a_row} rounds failed in a row, the last one: {reason}")
             return False
+        self.left_out[f"attempt {self._failed_in_a_row}"] = reason
         self.message = f"round {self.num_rounds + 1} failed and is repeated: {reason}"
         return True
 
@@ -133,9 +138,12 @@ class ServerProgress:
         self.is_over = self.is_over or self._is_last(record)
 
     def _is_last(self, record: RoundRecord) -> bool:
+        return record.round >= self._job.rounds or self.reaches_target(record.accuracy)
+
+    def reaches_target(self, accuracy: float | None) -> bool:
+        """Whether this accuracy ends the job."""
         target = self._job.target_accuracy
-        accuracy = record.accuracy
-        return record.round >= self._job.rounds or (target is not None and accuracy is not None and accuracy >= target)
+        return target is not None and accuracy is not None and accuracy >= target
 
     # ------------------------------------------------------------ reports
 

@@ -12,6 +12,8 @@ from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 
 MAX_REASON_CHARS = 500
+SILENT = "it has sent no update in time"
+"""The reason of a missing client that has given none."""
 REJOIN_S = 1.0
 """Interval between Joins of an idle client, in case the aggregator was restarted or a Round was lost."""
 AGAIN_S = 2.0

@@ -107,7 +107,10 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     hardware: str = ""
     data_digest: str = ""
     keeps_state: bool = False
-    """These five are as in FitReady."""
+    left_out: list[str] = msgspec.field(default_factory=list)
+    """These six are as in FitReady."""
+    first_weights: np.ndarray | None = None
+    """Those of the job's model, also after a restart. Only at the server of a job on the clients' own data."""
 
 
 class Save(TrainingTask, frozen=True, kw_only=True):

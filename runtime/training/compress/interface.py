@@ -96,7 +96,9 @@ def check_update(vector: np.ndarray, state: CompressorState) -> None:
 def check_finite(vector: np.ndarray) -> None:
     """Raise InvalidTensor for infinities and NaN, which an average would spread to every node."""
     if not np.isfinite(vector).all():
-        raise InvalidTensor("an update has infinities or NaN; lower the learning rate or clip the gradients")
+        raise InvalidTensor(
+            "an update has infinities or NaN; lower the learning rate, clip the gradients, or look for huge values in the data"
+        )
 
 
 def check_received(compressed: CompressedUpdate, num_frames: int) -> None:

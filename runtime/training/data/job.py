@@ -6,6 +6,8 @@ With the partition `own`, a client's disk has only its part.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 import numpy as np
 
@@ -58,11 +60,16 @@ class _Source(msgspec.Struct, frozen=True, kw_only=True):
 def load_job_data(spec: DataSpec, facts: ModelFacts | None = None) -> JobData:
     """Load, select and partition. `facts`: of the job's model, whose preprocessing the examples get.
 
-    Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition.
+    Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition, and for a private folder without named classes.
     """
     if spec.is_own:
         train, held_back = read_labelled(spec, facts)
         return JobData(classes=spec.classes, train=train, own=train.rows(slice(0)), test=held_back, partition=())
+    if spec.private and not spec.classes and Path(spec.source).is_dir():
+        raise InvalidConfig(
+            f"{spec.source} is private, so other clients may have other subfolders and would number the classes differently. Name the"
+            " classes in fit.data.classes; `drlctl fit --model NAME` does that, and trains on all of each client's own data"
+        )
     source = _with_classes(_load(spec), spec.classes) if facts is None else _for_model(spec, facts)
     rng = np.random.default_rng([spec.seed, 1])
     own = draw_root_part(len(source.train.labels), spec.root_fraction, rng)

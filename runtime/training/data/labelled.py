@@ -1,6 +1,6 @@
 """Labelled examples for the job of a model, preprocessed as for a request, and numbered by the job's classes.
 
-    FOLDER/CLASS/NAME.jpg or .wav    with `train`, and `val`, `validation` or `test` above the classes, those are the parts
+    FOLDER/CLASS/NAME.jpg or .wav    as in runtime/models/datasets/folder.py; its parts for validation and tests are held back
     FILE.npz                         arrays as in runtime/models/datasets/arrays.py
     dataset:package.module:factory   a torch Dataset of (input, label), if the node's operator has named it
     `digits`, IDX and CIFAR files
@@ -26,11 +26,10 @@ from drlctl.runtime.messages import DataSpec, ModelFacts
 from drlctl.runtime.models.datasets import check_exists, cifar, idx, load_dataset
 from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.datasets.folder import Finder, describe_unused, list_files
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.pictures import Frame, Mode, PictureSpec, channels_first, convert_picture, find_pictures, read_pictures
 from drlctl.runtime.training.data.allowed import AllowedDataset
-
-HELD_BACK_FOLDERS = ("val", "validation", "test")
 
 
 class Labelled(NamedTuple):
@@ -59,6 +58,15 @@ def read_labelled(spec: DataSpec, facts: ModelFacts | None) -> Labelled:
         for part in found:
             _check_input(part, facts, spec.source)
     return found
+
+
+def describe_left_out(spec: DataSpec, facts: ModelFacts | None) -> list[str]:
+    """Lines about the files and folders of `spec.source` that a job does not read."""
+    return describe_unused(Path(spec.source), _choose_finder(facts))
+
+
+def _choose_finder(facts: ModelFacts | None) -> Finder:
+    return find_sounds if facts is not None and facts.sampling_rate_hz else find_pictures
 
 
 def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
@@ -124,27 +132,20 @@ def _framing(facts: ModelFacts | None) -> tuple[Mode, Frame | None]:
 
 def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts | None) -> Labelled:
     check_exists(folder)
-    rate_hz = facts.sampling_rate_hz if facts is not None else 0
-    find = find_sounds if rate_hz else find_pictures
-
-    def listed(part: Path) -> list[tuple[Path, Path]]:
-        return [(file, file.relative_to(part)) for file in find(part, "**/*")]
-
-    has_parts = (folder / "train").is_dir()
-    train = listed(folder / "train" if has_parts else folder)
-    held = [entry for name in HELD_BACK_FOLDERS if has_parts for entry in listed(folder / name)]
-    if not train or any(len(name.parts) < 2 for _, name in (*train, *held)):
-        raise InvalidDataset(f"{folder} must have {'WAV files' if rate_hz else 'pictures'}, each in the subfolder of its class")
-    if not held:
-        held = [entry for entry in train if _is_held_back(bytes(entry[1]), spec.held_back)]
-        train = sorted(set(train) - set(held))
-    files, names = zip(*train, *held, strict=True)
-    labels = job_labels((name.parent.as_posix() for name in names), spec.classes, folder)
-    if facts is not None and rate_hz:
-        sounds = (read_samples(file, rate_hz) for file in files)
+    parts = list_files(folder, _choose_finder(facts))
+    files = {file: name for part in parts.values() for file, name in part.items()}
+    train = parts["train"]
+    if not train:
+        raise InvalidDataset(f"{folder} must have pictures, or WAV files for a model of sounds, each in the subfolder of its class")
+    if len(train) == len(files):
+        train = {file: name for file, name in files.items() if not _is_held_back(bytes(Path(name, file.name)), spec.held_back)}
+    files = train | files  # those to train on come first, so that both parts are views of one array
+    labels = job_labels(files.values(), spec.classes, folder)
+    if facts is not None and facts.sampling_rate_hz:
+        sounds = (read_samples(file, facts.sampling_rate_hz) for file in files)
         inputs = np.stack([fit_samples(sound, facts.input.shape, standardise=facts.standardises_sounds) for sound in sounds])
     else:
-        inputs = read_pictures(files, *_framing(facts))[:, None]
+        inputs = read_pictures(list(files), *_framing(facts))[:, None]
     examples = Examples(images=inputs, labels=labels)
     return Labelled(examples.rows(slice(len(train))), examples.rows(slice(len(train), None)))
 
@@ -176,6 +177,8 @@ def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts | None) -> Label
     if len({(value.shape, value.dtype) for value, _ in pairs}) != 1:
         raise InvalidDataset(f"{factory} must have inputs of one shape and dtype, and at least one")
     inputs, labels = zip(*pairs, strict=True)
+    while hasattr(dataset, "dataset") and not hasattr(dataset, "classes"):  # a Subset has the labels of the whole
+        dataset = dataset.dataset
     examples = Examples(images=np.stack(inputs)[:, None], labels=_numbered(labels, getattr(dataset, "classes", ()), spec, factory))
     return _divided(examples, (_is_held_back(str(index).encode(), spec.held_back) for index in range(len(inputs))))
 

@@ -142,9 +142,10 @@ class FederatedClient(RoleBase):
         return [steps]
 
     def _score(self, message: Round, done: LocalDone) -> list[Instruction]:
-        if done.tally is None:
+        if done.tally is None and not done.outcomes:
             return []
-        return self._ports.up_control(Score(job=self._job.name, client=self._name, num_rounds=message.num_rounds, tally=done.tally))
+        score = Score(job=self._job.name, client=self._name, num_rounds=message.num_rounds, tally=done.tally, outcomes=done.outcomes)
+        return self._ports.up_control(score)
 
     @property
     def _round_ends_at_s(self) -> float:

@@ -16,7 +16,7 @@ from drlctl.runtime.messages import Contribution, Declined, FitJob, FitPhase, Fi
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.aggregation.update import find_defect, read_vectors
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import REJOIN_S, RoleBase
+from drlctl.runtime.training.common.role import REJOIN_S, SILENT, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.rounds import Collected, Rounds
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded
@@ -162,7 +162,10 @@ class EdgeAggregator(RoleBase):
             base=self._base,
             sent_round=self._sent_round,
         )
-        return [task]
+        out: list[Instruction] = []
+        for name, reason in (dict.fromkeys(self._collected.missing, SILENT) | self._collected.left_out).items():
+            out += self._decline(self._outer.round, reason, name)
+        return [*out, task]
 
     def _on_aggregated(self, result: Aggregated, at_s: float) -> list[Instruction]:
         collected = self._collected
@@ -186,7 +189,6 @@ class EdgeAggregator(RoleBase):
             "joules": collected.sums.get("joules", 0.0),
             "uplink_up_bytes": float(collected.up_bytes),
             "uplink_down_bytes": float(collected.down_bytes),
-            "missing": float(len(collected.missing)),
         }
         for name, value in measured.items():
             self._sums[name] = self._sums.get(name, 0.0) + value

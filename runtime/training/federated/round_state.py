@@ -16,11 +16,10 @@ from collections.abc import Collection
 from typing import Literal
 
 import msgspec
-import numpy as np
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.messages import UpdateHeader
-from drlctl.runtime.training.aggregation.update import FLOAT32, Defect, Update, find_defect, has_sound_metrics
+from drlctl.runtime.training.aggregation.update import Defect, Update, find_defect, has_sound_metrics
 
 Phase = Literal["open", "closed", "failed", "taken"]
 
@@ -29,8 +28,6 @@ Refusal = Literal["unknown_client", "stale_round", "future_round", "duplicate", 
 
 `late`: after the end of the round. `unreadable`: it cannot be decoded. `bad_metrics`: impossible measurements, or no loss.
 """
-
-MASKED_DTYPE = np.dtype(np.uint32)
 
 
 class RoundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -47,7 +44,7 @@ class RoundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     enough: int | None = None
     """Number of updates that end the round before the others arrive. None: all clients."""
     masked: bool = False
-    """Whether updates are uint32, for secure aggregation."""
+    """Whether updates are masked. They then have another length and dtype, which `read_masked` has checked."""
 
     def __post_init__(self) -> None:
         if len(set(self.clients)) != len(self.clients):
@@ -77,8 +74,7 @@ class RoundState:
         self.poll(now_s)
         reason = self.reason_against(update.header, now_s) or self._reason_against_content(update)
         if reason is not None:
-            self.refuse(reason)
-            return reason
+            return self.refuse(reason)
         self._accepted[update.header.client] = update
         self._answered.add(update.header.client)
         self._close_when_enough()
@@ -97,9 +93,10 @@ class RoundState:
             return "late"
         return None
 
-    def refuse(self, reason: Refusal) -> None:
-        """Count an update that the caller refused without `offer`."""
+    def refuse(self, reason: Refusal) -> Refusal:
+        """Count an update that the caller refused without `offer`, and return the reason."""
         self.num_refused[reason] += 1
+        return reason
 
     def give_up_on(self, client: str, now_s: float) -> None:
         """Stop waiting for a client that was lost or declined. Later updates from it are refused.
@@ -140,7 +137,7 @@ class RoundState:
     def _reason_against_content(self, update: Update) -> Refusal | None:
         if not has_sound_metrics(update.header.metrics):
             return "bad_metrics"
-        return find_defect(update.delta, self.config.num_parameters, MASKED_DTYPE if self.config.masked else FLOAT32)
+        return None if self.config.masked else find_defect(update.delta, self.config.num_parameters)
 
     def _close_when_enough(self) -> None:
         if len(self._answered) == len(self.config.clients) or len(self._accepted) == self.config.enough:

@@ -21,7 +21,7 @@ from drlctl.runtime.training.aggregation.update import Update, credible_examples
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import AGAIN_S, MAX_REASON_CHARS
-from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
+from drlctl.runtime.training.federated.round_state import Refusal, RoundConfig, RoundState
 from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniformly
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
@@ -31,6 +31,8 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 
 RoundsPhase = Literal["idle", "open", "closed", "failed"]
 
+WITHOUT_STEPS = ("only", "compare")
+"""The kinds of scoring that take the place of local steps. All clients are asked."""
 ABSENT_S = 20.0
 """In a job on the clients' own data, rounds do not wait for a device that has been silent for so long."""
 
@@ -63,6 +65,8 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
     gradients: tuple[np.ndarray, ...]
     clients: tuple[str, ...]
     missing: tuple[str, ...]
+    left_out: dict[str, str]
+    """As in RoundRecord."""
     refused: dict[str, int]
     loss: float
     compute_s: float
@@ -87,8 +91,8 @@ class _OpenRound:
     down_bytes: int = 0
     decoding: set[str] = field(default_factory=set)
     estimates: dict[str, tuple[ClientEstimate, np.ndarray]] = field(default_factory=dict)
-    declined: str = ""
-    """The last client that has declined, and its reason."""
+    left_out: dict[str, str] = field(default_factory=dict)
+    """Client -> why it has declined, or its update was refused."""
 
 
 class Rounds:
@@ -101,7 +105,8 @@ class Rounds:
         self._ports = ports
         self._members: dict[str, Member] = {}
         self._open: _OpenRound | None = None
-        self._notices_absence = job.data.is_own and (job.architecture != "hierarchical" or is_edge)
+        self._has_edges = job.architecture == "hierarchical" and not is_edge
+        self._notices_absence = job.data.is_own and not self._has_edges
         """Only devices send signs of life."""
         self._attempts = (0, 0)
         """(finished rounds, attempts at the next)."""
@@ -189,7 +194,7 @@ class Rounds:
         stragglers = self._job.stragglers
         # every node has the job's seed, but differential privacy assumes that the sample is secret
         rng = np.random.default_rng([self._job.seed, message.num_rounds, attempt] if self._job.privacy is None else None)
-        num_wanted = len(self._members) if message.scoring == "only" else self._num_drawn(len(self._expected))
+        num_wanted = len(self._members) if message.scoring in WITHOUT_STEPS else self._num_drawn(len(self._expected))
         drawn = sample_uniformly(self.joined, min(num_wanted, len(self._members)), rng)
         config = RoundConfig(
             round=message.round,
@@ -234,12 +239,13 @@ class Rounds:
         current.decoding.discard(decoded.client)
         heard_at_s = self._members[decoded.client].heard_at_s
         if decoded.update is None:
-            current.state.refuse("unreadable")
-            current.state.give_up_on(decoded.client, heard_at_s)
+            refusal: Refusal | None = current.state.refuse("unreadable")
         elif current.message.compare and not _is_sound(decoded):
-            current.state.refuse("bad_metrics")
-            current.state.give_up_on(decoded.client, heard_at_s)
-        elif current.state.offer(decoded.update, heard_at_s) is not None:
+            refusal = current.state.refuse("bad_metrics")
+        else:
+            refusal = current.state.offer(decoded.update, heard_at_s)
+        if refusal is not None:
+            current.left_out[decoded.client] = f"its update is refused: {decoded.error or refusal}"
             current.state.give_up_on(decoded.client, heard_at_s)
         else:
             self._members[decoded.client].timer.answered(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
@@ -248,12 +254,13 @@ class Rounds:
         self._leave_out_absent(heard_at_s)
 
     def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
-        """A client will not send an update. It may lack the base."""
+        """A client will not send an update. It may lack the base. An edge that aggregates also says so for each of its devices."""
         if declined.client in self._members and not self.only_scores:
             self._members[declined.client].base_digest = ""
         if self._open is not None and declined.round == self._open.state.config.round:
-            if declined.client in self._members:
-                self._open.declined = f"{declined.client}: {declined.message[:MAX_REASON_CHARS]}"
+            is_behind_edge = self._has_edges and len(self._open.left_out) < self._job.data.num_clients
+            if self._open.state.is_waiting_for(declined.client) or is_behind_edge:
+                self._open.left_out[declined.client] = declined.message[:MAX_REASON_CHARS]
             self._open.state.give_up_on(declined.client, at_s)
             self._leave_out_absent(at_s)
         return []
@@ -266,14 +273,15 @@ class Rounds:
 
     @property
     def only_scores(self) -> bool:
-        """Whether the last round asked for scores and no updates. It ends as `failed`."""
-        return self._open is not None and self._open.message.scoring == "only"
+        """Whether the last round asked for scores and no updates. It ends as `failed`, unless clients send masked outcomes."""
+        return self._open is not None and self._open.message.scoring in WITHOUT_STEPS
 
     @property
     def failure(self) -> str:
         """Reason for the failed round."""
-        declined = self._open.declined if self._open is not None else ""
-        return f"too few clients sent an update; {declined}" if declined else "no quorum by the deadline"
+        if self._open is None or not self._open.left_out:
+            return "no quorum by the deadline"
+        return "too few clients sent an update; " + "; ".join(map(": ".join, self._open.left_out.items()))
 
     @property
     def deadline_at_s(self) -> float:
@@ -312,6 +320,7 @@ class Rounds:
             gradients=tuple(gradient for _, gradient in estimates),
             clients=clients,
             missing=current.state.stragglers(),
+            left_out={name: "it has not joined" for name in self._expected if name not in self._members} | current.left_out,
             refused=dict(current.state.num_refused),
             loss=float(losses @ weights / weights.sum()),
             compute_s=slowest.metrics.get("compute_s", 0.0),

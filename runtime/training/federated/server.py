@@ -8,6 +8,7 @@ affects the round: in jobs with a target accuracy, and if tau is decided with th
 
 If clients have their own data, they evaluate: each Round asks for a Score of its weights, so a record is complete one round later.
 Where the server would wait for the evaluation, and after the last round, a Round asks for nothing else.
+Then one more Round has the job's first weights, so that each client compares old and new on the same examples, also one that came late.
 """
 
 from __future__ import annotations
@@ -17,7 +18,21 @@ import math
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Contribution, Declined, FitJob, FitReport, Join, Round, RoundRecord, Score, Scoring, SetTau, Tally
+from drlctl.runtime.messages import (
+    Contribution,
+    Declined,
+    FitJob,
+    FitReport,
+    Join,
+    Outcomes,
+    Round,
+    RoundRecord,
+    Score,
+    Scoring,
+    SetTau,
+    Tally,
+    VersionOutcomes,
+)
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import ServerProgress
@@ -61,6 +76,11 @@ class FederatedServer(RoleBase):
         """Task to save the round that is being evaluated."""
         self._scores: dict[str, Tally] = {}
         """Of the current weights, by client."""
+        self._first_weights = prepared.first_weights
+        self._is_comparing = False
+        self._by_client: dict[str, Outcomes] = {}
+        self._by_class = np.zeros((len(job.data.classes), 4), np.int64)
+        """The sum of the clients' Outcomes. Those of single clients are not kept."""
         self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
 
     # ------------------------------------------------------------ events
@@ -134,13 +154,20 @@ class FederatedServer(RoleBase):
         if self._progress.phase != "training" or self._collected is not None:
             return []
         if self._job.data.is_own and self._unsaved is not None and rounds.phase in {"closed", "failed"}:
-            accuracy, loss = pooled(self._scores.values())
-            return self._on_evaluated(Evaluated(job=self._job.name, accuracy=accuracy, test_loss=loss), at_s)
+            return self._on_scored(at_s)
         if rounds.only_scores:
             return []
         if rounds.phase == "closed":
             return self._aggregate(at_s) if self._unsaved is None else []
         return self._again(at_s, rounds.failure) if rounds.phase == "failed" else []
+
+    def _on_scored(self, at_s: float) -> list[Instruction]:
+        """Complete the record of the current weights. If they are the last, the clients first compare them with the first ones."""
+        accuracy, loss = pooled(self._scores.values())
+        if not self._is_comparing and (self._progress.is_over or self._progress.reaches_target(accuracy)):
+            self._is_comparing = True
+            return self._open(at_s)
+        return self._on_evaluated(Evaluated(job=self._job.name, accuracy=accuracy, test_loss=loss), at_s)
 
     def _open(self, at_s: float) -> list[Instruction]:
         self._attempt += 1
@@ -160,20 +187,34 @@ class FederatedServer(RoleBase):
             drift=records[-1].drift if records else None,
             scoring=self._scoring(),
         )
+        if self._is_comparing and self._first_weights is not None:
+            return self._rounds.open(message, self._first_weights, at_s)
         return self._rounds.open(message, self._weights, at_s)
 
     def _scoring(self) -> Scoring:
-        if not self._job.data.is_own:
+        if not self._job.data.is_own or self._unsaved is None:
             return "no"
-        if self._unsaved is None:
-            return "no" if self._progress.num_rounds else "first"
+        if self._is_comparing:
+            return "compare"
         return "only" if self._waits or self._progress.is_over else "first"
 
     def _on_score(self, score: Score) -> None:
         """Behind edges that aggregate, the server knows only the number of its devices."""
         is_client = score.client in self._clients or self._job.architecture == "hierarchical"
-        if is_client and score.num_rounds == self._progress.num_rounds and len(self._scores) < self._job.data.num_clients:
+        known = self._by_client if self._is_comparing else self._scores
+        if (
+            not is_client
+            or score.num_rounds != self._progress.num_rounds
+            or score.client in known
+            or len(known) >= self._job.data.num_clients
+        ):
+            return
+        if not self._is_comparing and score.tally is not None:
             self._scores[score.client] = score.tally
+        if self._is_comparing and score.outcomes:
+            self._by_client[score.client] = np.sum(score.outcomes, axis=0).tolist()
+            if len(score.outcomes) == len(self._by_class):
+                self._by_class += score.outcomes
 
     def _last_loss(self) -> float | None:
         """The loss of the last evaluated weights. Excludes diverged rounds, whose weights are discarded."""
@@ -209,6 +250,9 @@ class FederatedServer(RoleBase):
         self._tau = self._controller.next(self._tau, round_report(record.tau, collected.compute_s, others_s, result.surface))
         if not self._tau.discard:
             self._weights = result.weights
+        else:
+            self._progress.left_out["its result"] = "adaptive tau discards weights that have diverged"
+        self._progress.left_out |= collected.left_out
         evaluated = self._progress.next_is_evaluated or self._tau.finished
         self._progress.add(record, finished=self._tau.finished, then_evaluated=evaluated, then_saved=True)
         save = Save(job=self._job.name, weights=self._weights, records=self._progress.records, attempt=self._attempt, tau=self._tau)
@@ -225,7 +269,8 @@ class FederatedServer(RoleBase):
         self._unsaved = None
         if save is None:
             return []
-        self._progress.evaluated(result.accuracy, result.test_loss, result.error, self._scores)
+        comparison = VersionOutcomes(self._by_class.tolist(), self._by_client) if self._is_comparing else None
+        self._progress.evaluated(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
         out = self._next(at_s) if self._waits else []
         return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._go_on(at_s)]
 
@@ -258,7 +303,6 @@ class FederatedServer(RoleBase):
             epsilon=result.epsilon,
             drift=result.drift,
             air=result.air,
-            held_back_before={} if self._progress.num_rounds else self._scores,
             surface=msgspec.structs.astuple(surface) if surface is not None and surface.is_finite() else None,
         )
 

@@ -81,4 +81,6 @@ def _without_network(prepare: Prepare, num_parameters: int) -> Prepared:
     if prepare.role != "root":
         return Prepared(job=prepare.job.name, num_parameters=num_parameters)
     weights, frozen = prepare.start_weights()
-    return Prepared(job=prepare.job.name, num_parameters=num_parameters, weights=weights, base=frozen if frozen.size else None)
+    return Prepared(
+        job=prepare.job.name, num_parameters=num_parameters, weights=weights, first_weights=weights, base=frozen if frozen.size else None
+    )

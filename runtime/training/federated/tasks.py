@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import AirCost, Contribution, Scoring, Tally, UpdateHeader
+from drlctl.runtime.messages import AirCost, Contribution, Outcomes, Scoring, Tally, UpdateHeader
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface
@@ -46,6 +46,8 @@ class LocalDone(TrainingResult, frozen=True, kw_only=True):
     """Duration of the local steps, without compression and disk access."""
     tally: Tally | None = None
     """Of the round's weights on the held-back examples, if the task asked for it and there are some."""
+    outcomes: list[Outcomes] = msgspec.field(default_factory=list)
+    """As in Score."""
 
 
 class CancelLocal(TrainingTask, frozen=True, kw_only=True):
@@ -120,6 +122,8 @@ class Aggregated(TrainingResult, frozen=True, kw_only=True):
     epsilon: float | None = None
     drift: float | None = None
     air: AirCost | None = None
+    outcomes: np.ndarray | None = None
+    """With secure aggregation: the Outcomes of each class over all clients, int64 [C, 4]. Zeros unless the round compares."""
     header: UpdateHeader | None = None
     parameters: bytes = b""
     payload: Payload = Payload()

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+import torch
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput
@@ -16,9 +17,10 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import Tally, UpdateHeader
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, spec_of_client
-from drlctl.runtime.training.common.network import evaluate_network, make_job_network
+from drlctl.runtime.training.common.network import compute_logits, count_outcomes, make_job_network, score_logits
 from drlctl.runtime.training.common.tasks import EVALUATION, AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.data.labelled import describe_left_out
 from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
 from drlctl.runtime.training.transfer.features import Features, separable_head
@@ -48,6 +50,8 @@ class ClientTrainer:
         data = load_job_data(job.data, job.facts)
         train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.rows(slice(0))
+        self._logits: dict[int, torch.Tensor] = {}
+        """Number of rounds -> the logits of the held-back examples, only for the weights that were measured last."""
         self._features: list[Features] = []
         has_copies = job.stragglers is not None and job.stragglers.copies
         if not has_copies and (head := separable_head(job, network, train)) is not None:
@@ -67,6 +71,7 @@ class ClientTrainer:
             base_digest=self._base.digest,
             num_held_back=len(self._held_back.labels),
             classes=np.packbits(np.isin(range(len(data.classes)), train.labels)).tobytes() if job.data.is_own else b"",
+            left_out=describe_left_out(job.data, job.facts) if job.data.is_own else [],
         )
 
     def _make_local(self, examples: Examples, part: int) -> LocalTrainer:
@@ -89,7 +94,9 @@ class ClientTrainer:
         after_batch = partial(self._after_step, task.round, EVALUATION)
         for features in self._features:
             features.compute(self._base.digest, after_batch)
-        tally = self._tally(weights, after_batch) if task.scoring != "no" else None
+        if task.scoring == "compare":
+            return self._report_outcomes(self._compare(weights, task, after_batch), task)
+        tally = self._tally(weights, task, after_batch) if task.scoring != "no" else None
         if task.scoring == "only":
             return LocalDone(job=task.job, round=task.round, base_digest=self._base.digest, tally=tally)
         began_s = time.perf_counter()
@@ -137,14 +144,27 @@ class ClientTrainer:
         if self._base.lacks_base:
             raise InvalidInput(f"{self._node} has not received the pretrained network yet; the next round includes it")
 
-    def _tally(self, weights: np.ndarray, after: Callable[[], None]) -> Tally | None:
+    def _tally(self, weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> Tally | None:
         """The result of these weights on the held-back examples; None without any, and for a loss that is not finite."""
         count = len(self._held_back.labels)
         if not count:
             return None
         own = flat.to_vector(self._network) if self._job.tau.rule == "adaptive" else None  # which compares them with the new ones
         flat.from_vector(self._network, weights)
-        accuracy, loss = evaluate_network(self._network, self._held_back, after)
+        logits = compute_logits(self._network, self._held_back, after)
+        self._logits = {task.num_rounds: logits}
+        accuracy, loss = score_logits(logits, self._held_back.labels)
         if own is not None:
             flat.from_vector(self._network, own)
         return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss) if math.isfinite(loss) else None
+
+    def _compare(self, first_weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> np.ndarray:
+        """The Outcomes of each class, int64 [C, 4]. Raises InvalidInput if this client has not measured the job's last weights."""
+        if task.num_rounds not in self._logits or self._job.facts is None:
+            raise InvalidInput("it has not measured the last weights")
+        flat.from_vector(self._network, first_weights)
+        old = compute_logits(self._network, self._held_back, after)
+        return count_outcomes(old, self._logits[task.num_rounds], self._held_back.labels, self._job.facts.new_classes)
+
+    def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
+        return LocalDone(job=task.job, round=task.round, outcomes=outcomes.tolist())

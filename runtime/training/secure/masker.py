@@ -1,8 +1,10 @@
 """Masking of weighted updates over several rounds, and unmasking of their mean.
 
 Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over the survivors divided by the sum of their
-weights. In 32-bit fixed point, values are clipped to |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
+weights. In 32-bit fixed point, a client declines unless |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
 LARGEST K / 2^32, 3e-8 for 8 clients.
+
+Running statistics have the scale of the data, so each travels as several digits, whose sums are exact.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
-from drlctl.runtime.messages import MASKED, KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
+from drlctl.runtime.messages import MASKED, FitJob, KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
@@ -26,7 +28,16 @@ from drlctl.runtime.training.secure.tasks import Unmask
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 LARGEST = 16
-"""Values of an update are clipped to this magnitude. A weight that changes by more in one round has diverged anyway."""
+"""Magnitude that each masked value may have. A weight that changes by more in one round has probably diverged."""
+UNIT = 2.0**-17
+"""Factor of whole numbers up to 2^20, with which they stay below LARGEST, and are exact with up to MAX_HIDDEN clients."""
+PLACES = 2.0 ** np.array([40, 20, 0, -20, -40])
+"""The values of the digits of a running statistic, which cover 1e-12 to 1e18."""
+
+
+def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[int, int, int]:
+    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights, digits of running statistics."""
+    return 4 * len(job.data.classes), num_trained, len(PLACES) * (num_parameters - num_trained)
 
 
 def secure_config(num_clients: int, threshold: int, num_parameters: int) -> SecureConfig:
@@ -68,9 +79,17 @@ class Masker:
                     own_seeds={owner: share.y for owner, share in answer.own_seeds.items()},
                 )
 
-    def mask(self, update: Vector, number: int, sealed: Mapping[int, bytes]) -> Payload:
-        """The update float32 [P] of round `number`, weighted and masked. The payload is int32 [P] with the bits of uint32."""
-        masked = self._of(number).mask(update.astype(np.float64) * self._weight, sealed)
+    def mask(self, update: Vector, number: int, sealed: Mapping[int, bytes], num_statistics: int = 0) -> Payload:
+        """The update of round `number`, weighted and masked, with its last `num_statistics` values as digits.
+
+        The payload is int32 with the bits of uint32.
+        """
+        values, rest = np.split(update.astype(np.float64) * self._weight, [update.size - num_statistics])
+        digits = []
+        for place in PLACES:
+            digits.append(np.trunc(rest / place) * UNIT)
+            rest = np.fmod(rest, place)
+        masked = self._of(number).mask(np.concatenate([values, *digits]), sealed)
         return pack_weights([masked.view(np.int32)])
 
     def _begin(self, message: Round) -> KeyPair:

@@ -63,6 +63,8 @@ class SecureRounds(Rounds):
             self.exchange = None
             return
         examples = credible_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
+        if message.scoring == "compare":  # outcomes are summed without weights
+            examples = dict.fromkeys(drawn, 1)
         threshold = self._quorum(len(drawn))
         self.exchange = MaskExchange(
             self._job, message.round, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s

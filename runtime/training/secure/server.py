@@ -48,8 +48,21 @@ class SecureServer(FederatedServer):
             return [exchange.unmask(waiting)]
         if exchange.phase == "lost":
             self._waiting = self._collected = None
-            return self._again(at_s, self._masked.failure)
+            return self._on_scored(at_s) if self._is_comparing else self._again(at_s, self._masked.failure)
         return []
+
+    def _on_scored(self, at_s: float) -> list[Instruction]:
+        """Unmask the outcomes first. That is tried once, because two sums over different clients would reveal their difference."""
+        if self._is_comparing and self._rounds.phase == "closed":
+            return self._aggregate(at_s)
+        return super()._on_scored(at_s)
+
+    def _on_aggregated(self, result: Aggregated, at_s: float) -> list[Instruction]:
+        if not self._is_comparing:
+            return super()._on_aggregated(result, at_s)
+        if result.outcomes is not None:
+            self._by_class = result.outcomes
+        return self._on_scored(at_s)
 
     def _aggregate(self, at_s: float) -> list[Instruction]:
         (task,) = super()._aggregate(at_s)

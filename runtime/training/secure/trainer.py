@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare
-from drlctl.runtime.training.federated.tasks import LocalSteps
+from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate
-from drlctl.runtime.training.secure.masker import Masker
-from drlctl.runtime.training.secure.server_trainer import scales
+from drlctl.runtime.training.secure.masker import UNIT, Masker, count_masked
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
 
 
@@ -19,12 +19,25 @@ class MaskingTrainer(ClientTrainer):
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
-        self._masker = Masker(self.prepared.num_parameters)
+        self._sizes = count_masked(prepare.job, self.prepared.num_parameters, flat.num_trainable(self._network))
+        self._masker = Masker(sum(self._sizes))
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
         """The next masking message. Raises the errors of `Masker`."""
         return MaskingAnswered(job=task.job, round=task.round, message=self._masker.answer(task.message))
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
-        scaled = update / scales(update.size, flat.num_trainable(self._network))
-        return EncodedUpdate(b"", self._masker.mask(scaled, task.round, task.sealed))
+        num_outcomes, num_trained, _ = self._sizes
+        values = np.pad(update, (num_outcomes, 0))
+        return EncodedUpdate(b"", self._masker.mask(values, task.round, task.sealed, update.size - num_trained))
+
+    def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
+        """Mask them like an update, because they tell how many examples of each class this client has."""
+        values = np.pad(outcomes.ravel() * UNIT, (0, sum(self._sizes) - outcomes.size))
+        return LocalDone(
+            job=task.job,
+            round=task.round,
+            header=UpdateHeader(client=self._node, round=task.round, num_examples=1, metrics={"loss": 0.0}),
+            payload=self._masker.mask(values, task.round, task.sealed),
+            outcomes=[outcomes.sum(axis=0).tolist()],
+        )

@@ -18,7 +18,7 @@ from drlctl.fronts.http.front import HttpFront
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove, is_signed_by
 from drlctl.runtime.artifacts.store import stored_files
-from drlctl.runtime.errors import InvalidBundle, InvalidInput, InvalidRelease
+from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import Redirect, Redirected, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
@@ -39,6 +39,7 @@ from drlctl.serving.node_metrics import NodeHealth
 from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, publish, publish_move
 from drlctl.system.client import Client
 from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.releasing import RolloutEnd, end_of
 from drlctl.workflows.site import moving
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
@@ -142,6 +143,33 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         assert run_here("rollback", "--site", str(site), cwd=site).returncode == 65
     with joined(site, "device", controller.address) as device, Client(device.address, keys=keys) as client:
         assert client.infer(red_picture(), deadline_s=30.0).answer == "c"
+
+
+@pytest.mark.live
+def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
+    """It passes its build, but reads beyond a table if a picture is red."""
+    steps = "shade = MatMul(rgb, redness)  place = Cast<to = 7>(shade)  bias = Gather(table, place)  y = Add(rgb, bias)"
+    weights = {"redness": np.array([[1.5], [-0.5], [-0.5]], np.float32), "table": np.ones(1, np.float32)}
+    file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  {steps} }}", None, **weights)
+    options = ModelOptions(data=paint(tmp_path, a="maroon", b="lime", c="blue"), variants=("fp32",), settings=Settings(**PLAIN))
+    broken = build_spec(add_spec(str(file), options), tmp_path)
+    with (
+        daemon(f"--site={site}") as controller,
+        joined(site, "device", controller.address) as device,
+        Client(device.address, keys=site / "keys") as client,
+    ):
+        _, order = publish(site, [broken], generalist_bundle(broken), "trial")
+
+        def ask() -> RolloutEnd | None:
+            with contextlib.suppress(DrlctlError):
+                client.infer(red_picture(), deadline_s=30.0)
+            return end_of(order, ReleaseFolder(site).state(), is_patient=False)
+
+        until(lambda: ask() is not None, 120.0)
+        end = ask()
+    assert end is not None
+    assert (end.result, end.rollout.present) == ("withdrawn", 1)
+    assert "requests fail" in end.reason
 
 
 @pytest.mark.live

@@ -80,10 +80,14 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
     assert (report.phase, [record.round for record in report.records]) == ("done", [1, 2, 3, 4]), report.message
     save_result(job, nodes.weights, start[1], tmp_path / "result")
     state = load_file(tmp_path / "result")
-    before, after = report.records[0].held_back_before, report.records[-1].held_back
+    save_result(job, *start, tmp_path / "first")
+    after, comparison = report.records[-1].held_back, report.records[-1].comparison
+    assert comparison is not None
+    assert [sum(outcomes) for outcomes in comparison.by_class] == [6, 9, 6]
+    assert [lost + kept for _, _, lost, kept in comparison.by_class] == [0, 0, 6], "the old version has only the class blue"
     for name, folder in shops.items():
         assert (after[name].num_right, after[name].loss) == pytest.approx(plain_answers(state, folder), abs=1e-4)
-    assert after["device-0"].loss < before["device-0"].loss
+    assert after["device-0"].loss < plain_answers(load_file(tmp_path / "first"), shops["device-0"])[1]
     assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
     added = own_network(find_spec("shades")).state_dict()
     assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.head_only
@@ -144,7 +148,7 @@ def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str
         nodes.run()
     np.testing.assert_array_equal(nodes.weights, whole.weights)
     to_device = [type(message) for _, target, message in nodes.delivered if target == "device-0"]
-    assert to_device.count(Round) == job.rounds + 1 < to_device.count(TensorPart)
+    assert to_device.count(Round) == job.rounds + 2 < to_device.count(TensorPart)
 
 
 def test_rounds_do_not_wait_for_a_client_that_has_gone_and_take_it_back(shops: dict[str, Path]) -> None:
@@ -166,14 +170,15 @@ def test_rounds_do_not_wait_for_a_client_that_has_gone_and_take_it_back(shops: d
     assert nodes.at_s < job.round_deadline_s / 10
 
 
-def test_a_server_that_starts_again_goes_on_and_keeps_the_first_accuracy(shops: dict[str, Path], tmp_path: Path) -> None:
+def test_a_server_that_starts_again_goes_on(shops: dict[str, Path], tmp_path: Path) -> None:
     job, start = job_of_model(replace(JOB, head_only=True, folder=str(tmp_path / "j")))
     with wires(job, start=start, own=shops) as nodes:
         saved = nodes.run(lambda _: nodes.report().round == 2).records
         nodes.restart("cloud")
         report = nodes.run()
     assert (report.phase, report.records[:2]) == ("done", saved)
-    assert len(report.records[0].held_back_before) == len(report.records[-1].held_back) == 3
+    assert len(report.records[-1].held_back) == 3
+    assert report.records[-1].comparison is not None
 
 
 @pytest.mark.parametrize("architecture", ["federated", "centralised", "gossip"])

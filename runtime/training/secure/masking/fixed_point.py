@@ -1,7 +1,7 @@
 """Fixed-point encoding of real vectors as integers mod 2^32, so that sums are exact in any order.
 
 A value x becomes round(x 2^f) mod 2^32. Sums of K such values are read as signed integers and divided by 2^f.
-Values are clipped so that K summands cannot overflow: |x| <= (2^31 - 1) / (K 2^f), rounded down to whole units.
+K summands cannot overflow, because each must have |x| <= (2^31 - 1) / (K 2^f), rounded down to whole units.
 """
 
 from __future__ import annotations
@@ -34,16 +34,17 @@ class FixedPoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return int(2 ** (MODULUS_BITS - 1) - 1) // self.max_summands
 
     def bound(self) -> float:
-        """The largest magnitude that is not clipped."""
+        """The largest magnitude of a summand."""
         return self.largest_unit() / 2.0**self.fraction_bits
 
     def quantise(self, vector: np.ndarray) -> Masked:
-        """Encode a finite float vector as uint32, rounded to nearest and clipped to `bound()`. Raises InvalidTensor."""
-        if not np.isfinite(vector).all():
-            raise InvalidTensor("only finite vectors can be quantised, got NaN or infinity")
-        units = np.rint(np.asarray(vector, np.float64) * 2.0**self.fraction_bits)
-        limit = self.largest_unit()
-        return np.clip(units, -limit, limit).astype(np.int64).astype(np.uint32)
+        """Encode a finite float vector as uint32, rounded to nearest. Raises InvalidTensor, also for values beyond `bound()`."""
+        if not np.all(np.abs(vector) <= self.bound()):
+            raise InvalidTensor(
+                f"secure aggregation sums finite changes of at most {self.bound():.3g} for a weight and 1e18 for a running statistic, and"
+                " this update has others; lower the learning rate, clip the gradients, or scale the inputs"
+            )
+        return np.rint(np.asarray(vector, np.float64) * 2.0**self.fraction_bits).astype(np.int64).astype(np.uint32)
 
     def restore(self, total: Masked) -> np.ndarray:
         """Decode a sum of at most `max_summands` vectors to float64."""

@@ -39,6 +39,7 @@ def test_a_device_trains_at_its_address_and_by_a_signed_invitation(
     settings = Settings(mean=MEAN, std=STD, classes=("a", "b", "c", "d", "e"))
     build_own(add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings)))
     data = paint_shops(tmp_path / "data")[SHOP]
+    (data / "train/red/phone.heic").touch()
     (tmp_path / "classes.txt").write_text("\n".join(COLOURS))
     for name in ("me", "thief", "edge", SHOP):
         make_keys(tmp_path / name)
@@ -58,6 +59,7 @@ def test_a_device_trains_at_its_address_and_by_a_signed_invitation(
         job = "fit --model shades --head --classes classes.txt --rounds 2 --no-build --name direct"
         ran = run_here(*job.split(), "--address", shop, "--address", edge, cwd=tmp_path)
         assert ran.returncode == 0, ran.stderr
+        assert f"{SHOP} leaves out 1 file" in ran.stderr
 
         direct = RunFolder(tmp_path / "runs/direct")
         behind_nat = replace(read_json(direct.path / MACHINES_NAME, Machines, "machines"), devices={SHOP: ""})
@@ -74,5 +76,6 @@ def test_a_device_trains_at_its_address_and_by_a_signed_invitation(
         invite("me")
 
     for folder in (direct, RunFolder(tmp_path / "runs/me")):
-        tally = read_fit_run(folder)[0].jobs[0].held_back[SHOP]
+        (records,) = read_fit_run(folder)[1].values()
+        tally = records[-1].held_back[SHOP]
         assert (tally.num_right, tally.loss) == pytest.approx(plain_answers(load_file(folder.weights), data), abs=1e-4)

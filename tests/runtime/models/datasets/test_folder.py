@@ -63,6 +63,12 @@ def test_official_parts_are_respected(tmp_path: Path) -> None:
     }
 
 
+def test_a_class_may_be_called_train(tmp_path: Path) -> None:
+    for name in ("bus/1.png", "train/1.png"):
+        write_picture(tmp_path / name, GREY)
+    assert folder.load(tmp_path).classes == ("bus", "train")
+
+
 def test_parts_in_a_subfolder_are_found(tmp_path: Path) -> None:
     """A clone of a data set's repository can be used as it is."""
     for name in ("samples/1.png", "data/train/fruit/a/1.png", "data/train/b/1.png", "data/test/b/1.png", "data/icons/b/1.png"):

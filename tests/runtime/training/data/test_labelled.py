@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
 import pytest
 from PIL import Image
 from scipy.io import wavfile
+from torch.utils.data import Subset
 
-from drlctl.runtime.errors import InvalidDataset, NotAllowed
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, NotAllowed
 from drlctl.runtime.messages import DataSpec, FitJob, ModelFacts, TensorSpec
 from drlctl.runtime.training.access import TrainingAccess, access_for
-from drlctl.runtime.training.data.labelled import job_labels, read_labelled
+from drlctl.runtime.training.data.allowed import AllowedDataset
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.data.labelled import describe_left_out, job_labels, read_labelled
+from drlctl.workflows.jobs.fit_checks import completed
 
 CLASSES = ("cat", "dog", "fox")
 SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
@@ -58,10 +63,56 @@ def test_a_picture_stays_held_back_when_others_are_added(tmp_path: Path) -> None
     assert {row.tobytes() for row in before.array} < {row.tobytes() for row in after.array}
 
 
-def test_given_parts_are_kept(tmp_path: Path) -> None:
-    for part, count in (("train", 3), ("val", 1), ("test", 1)):
+@pytest.mark.parametrize("names", ["train val test", "train valid val", "Training Validation Testing", "all/train all/valid all/test"])
+def test_given_parts_are_kept(tmp_path: Path, names: str) -> None:
+    for part, count in zip(names.split(), (3, 1, 1), strict=True):
         paint(tmp_path / part, ("dog",), count)
     assert [len(part.labels) for part in read_labelled(own(tmp_path), PICTURES)] == [3, 2]
+    assert not describe_left_out(own(tmp_path), PICTURES)
+
+
+def test_each_file_is_used_or_counted_with_a_reason(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    paint(data / "train", ("dog",), 4)
+    paint(data / "holdout", ("dog", "cat"), 3)
+    (data / "train/fox").symlink_to(paint(tmp_path, ("fox",), 5) / "fox")
+    (data / "train/cat").mkdir()
+    for name in ("cat/secret.heic", "fox/secret.heic", "dog/._secret.png", "secret.png"):
+        (data / "train" / name).touch()
+    assert sum(len(part.labels) for part in read_labelled(own(data), PICTURES)) == 9
+    folders, files = describe_left_out(own(data), PICTURES)
+    assert (folders[:6], folders.split(": ")[1]) == ("7 file", "holdout, train/cat")
+    assert (files[:6], files.split(": ")[1]) == ("3 file", "*.png, *.heic")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partition", ["iid", "dirichlet", "own"])
+def test_clients_with_other_folders_use_the_numbers_of_the_job_or_refuse(tmp_path: Path, partition: str) -> None:
+    for owner, classes in (("trainer", CLASSES[1:]), ("client", CLASSES)):
+        for name in classes:
+            (tmp_path / owner / name).mkdir(parents=True)
+            for index in range(20):
+                Image.new("L", (8, 8), SHADE[name]).save(tmp_path / owner / name / f"{index}.png")
+    unnamed = DataSpec(source=str(tmp_path / "trainer"), num_clients=1, private=True)
+    with pytest.raises((InvalidConfig, InvalidDataset), match="classes"):
+        load_job_data(msgspec.structs.replace(unnamed, partition=partition))
+    named = completed(FitJob(data=unnamed))[0].data
+    if partition == "own":
+        named = msgspec.structs.replace(named, classes=("dog", "fox", "cat"))
+    for owner in ("trainer", "client"):
+        part = load_job_data(msgspec.structs.replace(named, source=str(tmp_path / owner), partition=partition)).part(0)
+        assert set(part.labels[part.array[:, 0, 0, 0, 0] == SHADE["dog"]]) == {0}
+
+
+def choose_pets() -> Any:
+    pets: Any = Pets()
+    return Subset(pets, range(10))
+
+
+def test_a_subset_has_the_classes_of_its_dataset() -> None:
+    spec = msgspec.structs.replace(own(""), source=AllowedDataset(f"dataset:{__name__}:choose_pets"))
+    train, _ = read_labelled(spec, PICTURES)
+    assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
 
 
 def test_sounds_get_the_length_of_the_input(tmp_path: Path) -> None:

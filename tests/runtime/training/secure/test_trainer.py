@@ -119,7 +119,7 @@ NORMALISED = msgspec.structs.replace(make_job("federated", 4, secure_aggregation
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("job", "far"), [(JOB, 0.0), (NORMALISED, 1000.0)])
+@pytest.mark.parametrize(("job", "far"), [(JOB, 0.0), (NORMALISED, 1e9)])
 def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     """The survivors' weighted mean to 1e-5 of a step, also with running statistics that are `far` off."""
     secure = {number: trainer(job, name, number - 1) for number, name in enumerate(NAMES, 1)}

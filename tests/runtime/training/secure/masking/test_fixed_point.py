@@ -14,14 +14,14 @@ from drlctl.runtime.training.secure.masking.fixed_point import FixedPoint
 
 @pytest.mark.slow
 @settings(max_examples=60)
-@given(hnp.arrays(np.float32, st.tuples(st.integers(1, 20), st.integers(0, 5)), elements=st.floats(-(2.0**20), 2.0**20, width=32)))
+@given(hnp.arrays(np.float32, st.tuples(st.integers(1, 20), st.integers(0, 5)), elements=st.floats(-1024, 1024, width=32)))
 def test_sums_are_within_half_a_unit_each(vectors: np.ndarray) -> None:
-    """Each summand is rounded once and clipped at the bound. The sum is exact and never overflows."""
+    """Each summand is rounded once. The sum is exact and never overflows."""
     code = FixedPoint(max_summands=len(vectors))
     total = np.zeros(vectors.shape[1], np.uint32)
     for vector in vectors:
         total = total + code.quantise(vector)
-    expected = np.clip(vectors.astype(np.float64), -code.bound(), code.bound()).sum(axis=0)
+    expected = vectors.astype(np.float64).sum(axis=0)
     np.testing.assert_allclose(code.restore(total), expected, atol=len(vectors) * 2.0**-17, rtol=1e-12)
 
 
@@ -34,9 +34,10 @@ def test_by_hand() -> None:
 
 
 def test_what_cannot_be_written_is_refused() -> None:
-    """NaN, and settings without room for one unit per summand."""
-    with pytest.raises(InvalidTensor):
-        FixedPoint(max_summands=1).quantise(np.array([np.nan]))
+    """NaN, values that could overflow, and settings without room for one unit per summand."""
+    for value in (np.nan, 2.0**15, -(2.0**15)):
+        with pytest.raises(InvalidTensor):
+            FixedPoint(max_summands=1).quantise(np.array([value]))
     for bad in ({"max_summands": 0}, {"max_summands": 2**31}, {"max_summands": 1, "fraction_bits": 32}):
         with pytest.raises(InvalidConfig):
             FixedPoint(**bad)

@@ -1,0 +1,45 @@
+"""Compare versions of a model on this host, for a job that divides one data set.  Needs the `train` extra."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from safetensors.torch import load_file
+
+from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
+from drlctl.runtime.messages import FitJob, VersionOutcomes
+from drlctl.runtime.training.common.network import compute_logits, count_outcomes, load_weights, make_job_network
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.model import job_of_model
+
+
+class VersionJudge:
+    """Has the answers of each accepted version to the job's held-back data.  The first version is the job's model."""
+
+    def __init__(self, job: FitJob) -> None:
+        """Raises InvalidDataset, and like `job_of_model`."""
+        assert job.facts is not None
+        self._job = job
+        self._held_back = load_job_data(job.data, job.facts).test
+        self._network = make_job_network(job)
+        load_weights(self._network, *job_of_model(job).start)
+        self._logits = compute_logits(self._network, self._held_back)
+        self._accepted = [(self._logits, job.facts.new_classes)]
+
+    def compare(self, weights: Path) -> VersionComparison:
+        """Compare a state dict with the last accepted version, or with an earlier one against which it does harm.
+
+        So a class cannot be lost in many small steps.
+        """
+        self._network.load_state_dict(load_file(weights))
+        self._logits = compute_logits(self._network, self._held_back)
+        for old, new_classes in self._accepted:
+            outcomes = count_outcomes(old, self._logits, self._held_back.labels, new_classes)
+            comparison = compare_versions(self._job, VersionOutcomes(outcomes.tolist()))
+            if comparison.harms:
+                break
+        return comparison
+
+    def accept(self) -> None:
+        """The weights that were compared last are in use now."""
+        self._accepted.append((self._logits, []))
