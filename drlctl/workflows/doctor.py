@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import closing
-from importlib.metadata import PackageNotFoundError, version
 from typing import Literal
 
 import msgspec
@@ -20,6 +19,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.extras import install_command, requirements
 from drlctl.runtime.files import cache_dir, models_dir
 from drlctl.runtime.host.limits import memory_limit_bytes, usable_processors
+from drlctl.runtime.host.software import find_version
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -67,15 +67,14 @@ def is_fit(checks: list[Check]) -> bool:
 
 
 def _python() -> Check:
-    detail = (
-        f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl {_version('drlctl') or 'not installed'}"
-    )
+    version = find_version("drlctl") or "not installed"
+    detail = f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl {version}"
     return Check(name="python", verdict="ok", detail=detail)
 
 
 def _packages(extra: str) -> Check:
     """The packages of an extra, or with "" those that drlctl always needs.  `_inference` checks ONNX Runtime."""
-    found = {name: _version(name) for name in requirements(extra) if name != "onnxruntime"}
+    found = {name: find_version(name) for name in requirements(extra) if name != "onnxruntime"}
     detail = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
     name = f"extra {extra}" if extra else "packages"
     if all(found.values()):
@@ -189,10 +188,3 @@ def _scenario(name: str) -> Check:
     except DrlctlError as exc:
         return Check(name=f"scenario {name}", verdict="fail", detail=str(exc), fix="restore the file that was shipped")
     return Check(name=f"scenario {name}", verdict="ok", detail=scenario.description or scenario.model)
-
-
-def _version(package: str) -> str | None:
-    try:
-        return version(package)
-    except PackageNotFoundError:
-        return None

@@ -24,7 +24,6 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +33,7 @@ import tomli_w
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.host.software import find_version
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _LOCK_NAME = ".lock"
@@ -158,10 +158,8 @@ def collect_versions() -> dict[str, str]:
     """Versions of Python, the platform and the main installed packages."""
     versions = {"python": platform.python_version(), "platform": platform.platform()}
     for package in _PACKAGES:
-        try:
-            versions[package] = metadata.version(package)
-        except metadata.PackageNotFoundError:
-            continue  # the package is in an extra that is not installed
+        if version := find_version(package):
+            versions[package] = version
     return versions
 
 
