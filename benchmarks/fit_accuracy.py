@@ -15,9 +15,10 @@ import statistics
 import sys
 
 import msgspec
+import numpy as np
 
 from benchmarks.in_process import JOB, JobResult, run_job, seeded_job
-from drlctl.experiments.results.stats import Estimate, seeds_interval
+from drlctl.experiments.results.stats import Estimate, mean_interval
 from drlctl.runtime.messages import FitJob, LocalSpec
 
 SEEDS, SEARCH_SEEDS = (1, 2, 3, 4, 5), (101, 102)
@@ -52,6 +53,11 @@ def search() -> None:
 def settings(job: FitJob) -> str:
     """The hyperparameters of the search."""
     return f"lr {job.local.learning_rate:g}, momentum {job.local.momentum:g}, {job.aggregator}"
+
+
+def seeds_interval(values: list[float]) -> Estimate:
+    """`mean_interval` of one value per seed."""
+    return mean_interval([np.array([value]) for value in values])
 
 
 def percent(interval: Estimate, *, points: bool = False) -> str:

@@ -14,9 +14,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from benchmarks.fit_accuracy import SEARCH_SEEDS, SEEDS, accuracies, percent, settings
+from benchmarks.fit_accuracy import SEARCH_SEEDS, SEEDS, accuracies, percent, seeds_interval, settings
 from benchmarks.in_process import JOB, JobResult, run_job, seeded_job
-from drlctl.experiments.results.stats import seeds_interval
 from drlctl.runtime.messages import FitJob, LocalSpec, TauSpec
 
 AIM_FACTOR, AIM_POINTS = 100, -0.5

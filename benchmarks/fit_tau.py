@@ -17,10 +17,9 @@ import sys
 
 import msgspec
 
-from benchmarks.fit_accuracy import SEARCH_SEEDS, SEEDS, accuracies, percent
+from benchmarks.fit_accuracy import SEARCH_SEEDS, SEEDS, accuracies, percent, seeds_interval
 from benchmarks.in_process import JOB, Clock, JobResult, run_job, seeded_job
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.results.stats import seeds_interval
 from drlctl.runtime.messages import NetworkSpec
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.common import flat

@@ -73,11 +73,6 @@ def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
     return Estimate(mean=mean, low=mean - half, high=mean + half)
 
 
-def seeds_interval(values: Sequence[float]) -> Estimate:
-    """`mean_interval` of one value per seed."""
-    return mean_interval([np.array([value]) for value in values])
-
-
 def saving_interval(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = ()) -> Estimate | None:
     """The relative saving 1 - mean(costs) / mean(dearer) with its 95 % interval, never above 1.
 

@@ -20,12 +20,6 @@ class Clock:
         self._count += 1
         heapq.heappush(self._due, (at_s, self._count, call, arguments))
 
-    def run(self, until_s: float) -> None:
-        """Execute all calls up to this time."""
-        while self._due and self._due[0][0] <= until_s:
-            self.step()
-        self.now_s = max(self.now_s, until_s)
-
     def step(self) -> None:
         """Advance to the next call and execute it."""
         at_s, _, call, arguments = heapq.heappop(self._due)

@@ -16,7 +16,6 @@ from drlctl.experiments.results.stats import (
     mean_interval,
     rank_correlation,
     saving_interval,
-    seeds_interval,
 )
 from drlctl.runtime.errors import InvalidInput
 
@@ -163,7 +162,8 @@ def test_a_saving_is_a_share() -> None:
 
 def test_one_value_per_seed() -> None:
     """An interval of one value per seed is that of the seeds' means."""
-    assert seeds_interval([2.0, 4.0, 6.0]) == mean_interval([np.full(7, value) for value in (2.0, 4.0, 6.0)])
+    single = [np.array([value]) for value in (2.0, 4.0, 6.0)]
+    assert mean_interval(single) == mean_interval([np.full(7, value) for value in (2.0, 4.0, 6.0)])
 
 
 def test_the_opposite_sign() -> None:

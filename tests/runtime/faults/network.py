@@ -75,11 +75,21 @@ class Process(VirtualNode):
             self._clock.at(done.at_s, self.handle, done)
 
 
+class RunningClock(Clock):
+    """A clock that a test can advance to a given time."""
+
+    def run(self, until_s: float) -> None:
+        """Execute all calls up to this time."""
+        while self._due and self._due[0][0] <= until_s:
+            self.step()
+        self.now_s = max(self.now_s, until_s)
+
+
 class Network:
     """The processes, their links, and a client of the device."""
 
     def __init__(self, seed: int) -> None:
-        self.clock, self.rng = Clock(), random.Random(seed)
+        self.clock, self.rng = RunningClock(), random.Random(seed)
         self.clock.now_s = 1000.0
         self.loss = 0.0
         """Share of the messages between nodes that are lost."""
