@@ -283,8 +283,10 @@ class Decider:
 
     def ended(self, request_id: int, outcome: Outcome, request: DeviceRequest | None = None) -> None:
         """Keep an outcome for the next report. `request`: None if it was not accepted."""
-        if self._feedback is None or outcome.status == "bad_input" or self._controller_of(request_id) != self._controller:
+        if self._feedback is None or self._controller_of(request_id) != self._controller:
             return
+        if outcome.status == "bad_input" and (request is None or request.origin is None or request.turn is None):
+            return  # only a trial counts it, because a broken model also fails on good inputs, or answers them with NaN
         if request is None or request.origin is None:
             self._feedback.add(ended_of(request_id, outcome, is_decided_once=False), None, 0.0)
         else:

@@ -165,7 +165,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
                 client.infer(red_picture(), deadline_s=30.0)
             return end_of(order, ReleaseFolder(site).state(), is_patient=False)
 
-        until(lambda: ask() is not None, 120.0)
+        until(lambda: ask() is not None, 60.0)
         end = ask()
     assert end is not None
     assert (end.result, end.rollout.present) == ("withdrawn", 1)
