@@ -244,7 +244,7 @@ class Rounds:
             refusal = current.state.refuse("bad_metrics")
         else:
             refusal = current.state.offer(decoded.update, heard_at_s)
-        if refusal is not None:
+        if refusal is not None or decoded.update is None:
             current.left_out[decoded.client] = f"its update is refused: {decoded.error or refusal}"
             current.state.give_up_on(decoded.client, heard_at_s)
         else:

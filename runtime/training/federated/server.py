@@ -79,7 +79,7 @@ class FederatedServer(RoleBase):
         self._first_weights = prepared.first_weights
         self._is_comparing = False
         self._by_client: dict[str, Outcomes] = {}
-        self._by_class = np.zeros((len(job.data.classes), 4), np.int64)
+        self._by_class: np.ndarray = np.zeros((len(job.data.classes), 4), np.int64)
         """The sum of the clients' Outcomes. Those of single clients are not kept."""
         self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
 
