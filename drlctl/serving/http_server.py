@@ -1,32 +1,46 @@
-"""An HTTP server in a thread of its own: uvicorn, with limits on connections and headers."""
+"""An HTTP server in a thread of its own: uvicorn, with limits on connections, headers, waiting requests and unread responses."""
 
 from __future__ import annotations
 
-import contextlib
 import re
 import socket
 import threading
-from collections.abc import Container
+from asyncio.sslproto import SSLProtocol
+from collections import Counter
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
 
 import uvicorn
 from starlette.types import ASGIApp
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.transport.tcp import abort
 
 MAX_HEADER_BYTES = 1 << 16
-
+MAX_HEADERS = 100
+"""As in Apache.  A header takes 4 bytes on the wire, and 100 in memory."""
+MAX_PIPELINED = 16
+"""Most requests of a connection that wait for the answer to an earlier one."""
+MAX_UNSENT_BYTES = 128 << 20
+"""Of the responses on all connections, beside the newest one."""
 MAX_CONNECTIONS = 200
-"""A further connection ends the oldest one without an inference, so that silent clients neither use up files nor lock others out."""
+"""A further connection ends another, so that silent clients neither use up files nor lock others out."""
+TLS_BUFFER_BYTES = 1 << 15
+"""asyncio gives each connection a buffer of 256 kB before its handshake, and OpenSSL keeps another of that size."""
 
 
 class HttpServer:
     """Serves an application until it is closed.  Raises InvalidConfig if it cannot bind the address, or for an invalid certificate."""
 
-    def __init__(self, address: str, app: ASGIApp, certificate: Path | None, waiting: Container[tuple[str, int]]) -> None:
-        """`address`: HOST:PORT.  `waiting`: the addresses of the clients whose connections are the last to be ended."""
+    def __init__(self, address: str, app: ASGIApp, certificate: Path | None, waiting: Container[object], trusted: set[object]) -> None:
+        """`address`: HOST:PORT.
+
+        The application keeps in `waiting` the addresses of the clients with an inference, and adds to `trusted` those that have shown
+        the token.  Their connections are the last to be ended.
+        """
+        SSLProtocol.max_size = TLS_BUFFER_BYTES
         host, port = parse_host_port(address)
         config = uvicorn.Config(
             app,
@@ -47,7 +61,7 @@ class HttpServer:
         except OSError as exc:  # also of the ssl module
             raise InvalidConfig(f"{certificate} must have a certificate and its private key, in PEM format: {exc}") from exc
         try:
-            listener = _Listener(host, port, waiting)
+            listener = _Listener(host, port, waiting, trusted)
         except OSError as exc:
             raise InvalidConfig(f"cannot serve HTTP on {address}: {exc.strerror or exc}; choose another --http HOST:PORT") from exc
         shown = f"[{host}]" if ":" in host else host
@@ -74,9 +88,11 @@ _UPGRADE = re.compile(rb"\r\nupgrade:[^\r]*", re.IGNORECASE)
 
 
 class _BoundedProtocol(HttpToolsProtocol):
-    """uvicorn's fast parser of HTTP, with three faults mended.
+    """uvicorn's fast parser of HTTP, with these faults mended.
 
-    It would keep headers of any length.  And it would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
+    It would keep headers of any length, any number of pipelined requests, and all responses that clients do not read.
+    It would tell only the last pipelined request that the connection has ended.
+    It would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
     When it stops, it would wait for the endless stream of a live page, and then log a traceback.
     """
 
@@ -84,6 +100,23 @@ class _BoundedProtocol(HttpToolsProtocol):
     """Received since the last part of a body, or the end of a request."""
 
     _is_between_requests = True
+
+    _earlier: Sequence[RequestResponseCycle] = ()
+    """The requests that were unanswered when the last one began."""
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self._wire = transport
+        if self.scheme == "https":
+            transport.set_read_buffer_limits(TLS_BUFFER_BYTES)
+            # TLS hands a whole response to the transport below it, and has no public way to tell how much waits there
+            self._wire = transport._ssl_protocol._transport
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for cycle in self._earlier:
+            cycle.disconnected = True
+            cycle.message_event.set()
+        super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         if self._is_between_requests and (upgrade := _UPGRADE.search(data, 0, max(0, data.find(b"\r\n\r\n")))):
@@ -93,6 +126,30 @@ class _BoundedProtocol(HttpToolsProtocol):
         super().data_received(data)
         if self._num_other_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
             self.send_400_response(f"The headers have more than {MAX_HEADER_BYTES} bytes.")
+
+    def on_message_begin(self) -> None:
+        self._earlier = [cycle for cycle in (*self._earlier, self.cycle) if cycle and not cycle.response_complete]
+        if len(self.pipeline) >= MAX_PIPELINED or self._wire.get_write_buffer_size():
+            self._wire.abort()
+            raise ValueError("the client sends requests faster than it reads the answers")  # stops the parser
+        super().on_message_begin()
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if len(self.headers) >= MAX_HEADERS:
+            raise ValueError("too many headers")  # uvicorn answers with status 400
+        super().on_header(name, value)
+
+    def on_response_complete(self) -> None:
+        if self._wire.get_write_buffer_size():
+            unsent = {one._wire: one._wire.get_write_buffer_size() for one in self.connections if isinstance(one, _BoundedProtocol)}
+            unsent[self._wire] = 0  # its client has had no time to read
+            while sum(unsent.values()) > MAX_UNSENT_BYTES:
+                largest = max(unsent, key=unsent.__getitem__)
+                largest.abort()
+                del unsent[largest]
+        super().on_response_complete()
+        if self.pipeline:
+            self.flow.pause_reading()
 
     def on_body(self, body: bytes) -> None:
         self._num_other_bytes = 0
@@ -110,13 +167,15 @@ class _BoundedProtocol(HttpToolsProtocol):
 
 
 class _Listener(socket.socket):
-    """A listening socket that ends the oldest of its connections if there are too many."""
+    """A listening socket that ends one of its connections if there are too many."""
 
-    def __init__(self, host: str, port: int, waiting: Container[tuple[str, int]]) -> None:
-        """`waiting`: the addresses of the clients that should be kept.  Raises OSError."""
+    def __init__(self, host: str, port: int, waiting: Container[object], trusted: set[object]) -> None:
+        """`waiting` and `trusted` are as in HttpServer.  Raises OSError."""
         super().__init__(socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._waiting = waiting
-        self._accepted: list[tuple[socket.socket, Any]] = []
+        self._trusted = trusted
+        self._accepted: dict[socket.socket, tuple[str, int]] = {}
+        """Connection -> the address of its client, the oldest first."""
         try:
             self.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or else a body waits 40 ms behind its headers
@@ -128,11 +187,20 @@ class _Listener(socket.socket):
 
     def accept(self) -> tuple[socket.socket, object]:
         """Accept a connection.  The event loop calls it, also for connections that never finish their TLS handshake."""
-        accepted = super().accept()
-        self._accepted = [each for each in self._accepted if each[0].fileno() >= 0]
+        connection, address = super().accept()
+        self._accepted = {each: client for each, client in self._accepted.items() if each.fileno() >= 0}
+        self._trusted.intersection_update(self._accepted.values())
         if len(self._accepted) >= MAX_CONNECTIONS:
-            oldest = next((index for index, (_, client) in enumerate(self._accepted) if client[:2] not in self._waiting), 0)
-            with contextlib.suppress(OSError):  # the client has ended it already
-                self._accepted.pop(oldest)[0].shutdown(socket.SHUT_RDWR)
-        self._accepted.append(accepted)
-        return accepted
+            ended = self._choose_to_end()
+            del self._accepted[ended]
+            abort(ended.fileno())
+        self._accepted[connection] = address[:2]
+        return connection, address
+
+    def _choose_to_end(self) -> socket.socket:
+        """The oldest connection of the host with most strangers.  If strangers are few, the oldest without an inference."""
+        strangers = {each: client[0] for each, client in self._accepted.items() if client not in self._trusted}
+        if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
+            return min(self._accepted, key=lambda each: self._accepted[each] in self._waiting)
+        by_host = Counter(strangers.values())
+        return max(strangers, key=lambda each: by_host[strangers[each]])

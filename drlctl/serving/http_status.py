@@ -117,8 +117,9 @@ class HttpStatus:
         """
         host, _ = parse_host_port(address)
         waiting: set[tuple[str, int]] = set()
-        app = _pages(health, token, host, more or {}, api and partial(_call_api, api, waiting))
-        self._server = HttpServer(address, app, certificate, waiting)
+        trusted: set[object] = set()
+        app = _pages(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
+        self._server = HttpServer(address, app, certificate, waiting, trusted)
         self.address = self._server.address
 
     def close(self) -> None:
@@ -159,7 +160,7 @@ def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None
     return PlainTextResponse(f"{text}\n", status, headers)
 
 
-def _pages(health: Health, token: str, host: str, more: Routes, api: Api | None) -> ASGIApp:
+def _pages(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
     own_names = {"localhost", host.lower(), socket.gethostname().lower()}
     pages: Routes = {
         "/livez": lambda _: _health(health.live(), "the main loop hangs"),
@@ -187,6 +188,7 @@ def _pages(health: Health, token: str, host: str, more: Routes, api: Api | None)
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
         if is_api and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
+        trusted.add(request.scope["client"])
         return route(request)
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
@@ -18,14 +19,19 @@ from drlctl.runtime.text import printable, printable_block
 FORMAT_VARIABLE = "DRLCTL_LOG"
 """Environment variable that selects the format: `json`, or text for any other value. Child processes inherit it."""
 STATE = logging.getLogger("drlctl.state")
-"""Changes of the system's state, which are always logged."""
+"""Changes of the system's state, which are logged at every level."""
 LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+MAX_WARNINGS = 20
+"""Most warnings or errors of one kind in a minute."""
+MAX_NOTES = 1000
+"""The same for lines below that level, such as the one for each machine that joins."""
 
 
 def configure(*, verbose: bool = False) -> None:
     """Log warnings, errors and changes of state; `verbose`: everything from level INFO on."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonLines() if os.environ.get(FORMAT_VARIABLE) == "json" else TextLines())
+    handler.addFilter(LineBudget())
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
     STATE.setLevel(logging.INFO)
 
@@ -39,6 +45,30 @@ def guard_plain_warnings() -> None:
 def log_state(text: str, details: Mapping[str, str | float], level: str = "info") -> None:
     """Log a change of state. `text` is the same for each change of its kind, and `details` say what is special about this one."""
     STATE.log(LEVELS[level], text, extra={"details": dict(details)})
+
+
+class LineBudget(logging.Filter):
+    """Limits the lines of each kind in a minute, so that peers can neither fill the disk nor crowd out other kinds.
+
+    A kind is a statement that logs, also in a library, or the text of a change of state.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._minute = 0.0
+        self._counts = Counter[object]()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Whether the line is written.  The last one of its kind says that it is the last."""
+        if (minute := record.created // 60) != self._minute:
+            self._minute = minute
+            self._counts.clear()
+        kind = record.msg if record.name == STATE.name else (record.pathname, record.lineno)
+        limit = MAX_WARNINGS if record.levelno >= logging.WARNING else MAX_NOTES
+        self._counts[kind] += 1
+        if self._counts[kind] == limit:
+            record.details = getattr(record, "details", {}) | {"left_out": "further such lines in this minute"}
+        return self._counts[kind] <= limit
 
 
 class TextLines(logging.Formatter):

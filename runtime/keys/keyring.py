@@ -53,6 +53,11 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     addresses: tuple[str, ...] = ()
     """Of a server in a site: where a node of the tier below finds it."""
 
+    @property
+    def is_trusted(self) -> bool:
+        """Whether it may do more than ask to join."""
+        return self.roles not in ((), ("invited",))
+
 
 class Keyring:
     """The keys in a folder. Raises InvalidConfig if it has no own key."""

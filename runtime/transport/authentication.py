@@ -6,18 +6,14 @@ The handler knows connections only until they are accepted, so the receiver chec
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
-import socket
 import threading
-import time
 
 import zmq
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import CHECK_S, Holder, Keyring
+from drlctl.runtime.keys.keyring import CHECK_S, Keyring
 
 log = logging.getLogger(__name__)
 
@@ -28,12 +24,10 @@ _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
 
 class Gatekeeper:
-    """Admits the holders of allowed keys to one server socket, and ends the connections of revoked ones."""
+    """Admits the holders of allowed keys to one server socket. ConnectionGuard ends the connections of revoked ones."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], server: zmq.Socket[bytes], keyring: Keyring) -> None:
         self._keyring = keyring
-        self._connections: dict[int, bytes] = {}
-        """File descriptor -> key of the latest connection from which a message came. Descriptors are used again, so there are few."""
         self._refused: set[tuple[bytes, ...]] = set()
         self._stopping = threading.Event()
         self._zap = context.socket(zmq.REP)
@@ -50,12 +44,6 @@ class Gatekeeper:
         self._thread = threading.Thread(target=self._run, name="keys", daemon=True)
         self._thread.start()
 
-    def sender(self, part: zmq.Frame) -> Holder | None:
-        """The holder of the key with which this part of a message was sent; None if it may not send any more."""
-        key = bytes.fromhex(str(part.get("User-Id")))
-        self._connections[part.get(zmq.SRCFD)] = key
-        return self._keyring.holder(key)
-
     def close(self) -> None:
         """Admit nobody any more. Safe to call twice."""
         self._stopping.set()
@@ -63,17 +51,9 @@ class Gatekeeper:
         self._zap.close()
 
     def _run(self) -> None:
-        check_at_s = 0.0
         while not self._stopping.is_set():
             if self._zap.poll(int(CHECK_S * 1000)):
                 self._answer(self._zap.recv_multipart())
-            if time.monotonic() < check_at_s:  # not after each of many handshakes
-                continue
-            check_at_s = time.monotonic() + CHECK_S / 2
-            for descriptor, key in list(self._connections.items()):
-                if self._keyring.holder(key) is None:
-                    self._connections.pop(descriptor, None)
-                    _shut_down(descriptor)
 
     def _answer(self, request: list[bytes]) -> None:
         version, request_id, _domain, address, _identity, mechanism, *credentials = request
@@ -100,7 +80,6 @@ def use_keys(client: zmq.Socket[bytes], own: OwnKey, server: bytes) -> None:
     client.setsockopt(zmq.CURVE_SECRETKEY, own.curve_secret)
 
 
-def _shut_down(descriptor: int) -> None:
-    """End a connection of libzmq, which closes the descriptor itself."""
-    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connection:  # it may have ended already
-        connection.shutdown(socket.SHUT_RDWR)
+def read_key(part: zmq.Frame) -> bytes:
+    """The X25519 key with which this part of a message was sent to a socket with a Gatekeeper."""
+    return bytes.fromhex(str(part.get("User-Id")))

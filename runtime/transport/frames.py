@@ -102,7 +102,7 @@ def check_sizes(frames: Sequence[Frame]) -> None:
 
 def num_bytes(frames: Sequence[Frame]) -> int:
     """Total size of the frames."""
-    return sum(len(frame) for frame in frames)
+    return sum(map(len, frames))
 
 
 def sealed_bytes(message: Message, payload: Payload) -> int:

@@ -1,11 +1,15 @@
-"""Limits on what the peers of a listening socket can make its process hold: unfinished messages and idle connections.
+"""Limits on what the peers of a listening socket can make its process hold: messages and connections.
+
+Trusted connections share one budget for the messages that are unfinished, unread or unsent. Strangers share a small one of their own.
+A connection is a stranger's until it delivers a message with a trusted key, because libzmq does not tell its key
+before. Without keys, any message is enough.
 
 libzmq limits the size of a frame, but not the number of frames in a message, and it delivers a message only when it is complete. A peer
 that never ends its message would therefore fill the memory. The kernel counts the bytes that each TCP connection has received, so a
 connection that received more than the largest message since its last complete one is closed. Other systems than Linux have no such count.
 
-Each frame takes at least 64 bytes of memory, but without encryption only 2 bytes on the way. Sockets without keys therefore also close a
-connection if the process grows by more than two messages while it receives one.
+Each frame takes at least 64 bytes of memory, but without encryption only 2 bytes on the way. Sockets without keys therefore also close
+connections if the process grows by more than two messages while they receive.
 
 Each connection needs a file descriptor. Before they run out, the connection that has been silent for longest is closed.
 
@@ -16,23 +20,30 @@ The guard closes it after a time that fits its round trip. The peer then tries a
 from __future__ import annotations
 
 import logging
-import math
 import mmap
 import os
 import sys
 import time
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
+from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.runtime.transport.tcp import Traffic, abort, traffic
+from drlctl.runtime.transport.tcp import Traffic, abort, find_peer_host, traffic
 
 log = logging.getLogger(__name__)
 
 MAX_UNFINISHED_BYTES = MAX_TENSOR_BYTES + 2 * 1024 * 1024
 """Largest message: its tensors, its header and the overhead of its parts."""
-WARN_S = 60.0
-"""Shortest time between two warnings about too many connections."""
+BUDGET_BYTES = 4 * MAX_UNFINISHED_BYTES
+"""Most bytes that all trusted connections hold together, plus KEY_BYTES for each key among them."""
+KEY_BYTES = 2 << 20
+"""A training job sends this much to all its clients at once (runtime/training/common/parts.py)."""
+MAX_STRANGERS = 2048
+"""Most connections of strangers. Each takes some tens of kB. Honest peers beyond this number connect again."""
+HANDSHAKE_BYTES = 4096
+"""Most bytes that a peer sends before its key is admitted. An honest one sends about 600."""
 CHECK_S, HURRIED_CHECK_S = 0.05, 0.01
 """Time between two checks, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per millisecond."""
 LARGE_BYTES = 1024 * 1024
@@ -47,30 +58,45 @@ RESERVED_FRACTION = 0.25
 
 
 @dataclass(slots=True)
+class PeerAccount:
+    """What a router knows of a peer that has delivered a message. Only the router's thread changes it."""
+
+    fd: int
+    key: bytes
+    """Its X25519 key; empty without keys."""
+    read_bytes: int = 0
+    """Of the messages that the router has read, with their overhead on the wire."""
+    sent_bytes: int = 0
+    """Of the messages that the router has given to libzmq."""
+
+
+@dataclass(slots=True)
 class _Connection:
+    host: str
     heard_at_s: float
     """When it delivered its last complete message; before the first one, when it was accepted."""
     num_bytes: int = 0
     """Bytes that the connection had received then."""
-    is_used: bool = False
-    """Whether it has delivered a message."""
+    read_bytes: int = 0
+    """Those of its account then."""
+    is_trusted: bool = False
 
 
 class ConnectionGuard:
-    """The connections of one listening socket by file descriptor. `knows` and `is_from` may run in another thread than the rest."""
+    """The connections of one listening socket by file descriptor. Another thread may use `accounts` and `cut_off`."""
 
-    def __init__(self, max_connections: int | None = None, *, is_encrypted: bool = False) -> None:
-        """`max_connections`: by default, as many as the process may have files, without those that it needs itself."""
-        self._is_encrypted = is_encrypted
+    def __init__(self, keyring: Keyring | None, stranger_bytes: int) -> None:
+        """`keyring`: None without keys. `stranger_bytes`: the budget of all strangers together."""
+        self._keyring = keyring
+        self._stranger_bytes = stranger_bytes
         self._memory_bytes: int | None = None
         """Of the process, when more than LARGE_BYTES became unfinished; None if there are fewer."""
-        self._max_connections = _free_files() if max_connections is None else max_connections
+        self._max_connections = _free_files()
         self._connections: dict[int, _Connection] = {}
-        self._fds: dict[bytes, int] = {}
-        self._heard: set[bytes] = set()
+        self.accounts: dict[bytes, PeerAccount] = {}
+        """By the id of the peer."""
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
-        self._warned_at_s = -math.inf
         self.num_displaced = 0
         """Connections that were closed because there were too many."""
 
@@ -79,72 +105,98 @@ class ConnectionGuard:
         """Number of open connections."""
         return len(self._connections)
 
-    def knows(self, peer: bytes) -> bool:
-        """Whether `is_from` was called for this peer. Cheap, because it is asked for every message."""
-        self._heard.add(peer)
-        return peer in self._fds
-
-    def is_from(self, peer: bytes, fd: int) -> None:
-        """The peer's messages come from this connection."""
-        self._fds[peer] = fd
-
     def opened(self, fd: int) -> None:
         """A connection was accepted. If there are too many, close the one that has been silent for longest."""
-        now_s = time.monotonic()
-        self._connections[fd] = _Connection(now_s)
+        self._connections[fd] = _Connection(find_peer_host(fd), time.monotonic())
         if len(self._connections) > self._max_connections:
             self.check()
             silent = min(self._connections, key=self._silence)
-            if now_s - self._warned_at_s > WARN_S:
-                log.warning("close silent connections, because more than %d are open", self._max_connections)
-                self._warned_at_s = now_s
+            log.warning("closed a silent connection, because more than %d are open", self._max_connections)
             self._close(silent)
             self.num_displaced += 1
 
     def closed(self, fd: int) -> None:
         """A connection has ended."""
         self._connections.pop(fd, None)
-        for peer in [peer for peer, its_fd in list(self._fds.items()) if its_fd == fd]:
-            del self._fds[peer]
+        for peer, account in self.accounts.copy().items():
+            if account.fd == fd:
+                self.accounts.pop(peer, None)
 
     def cut_off(self, peer: bytes) -> None:
         """Close the connection of a peer, which may connect again."""
-        fd = self._fds.get(peer)
-        if fd in self._connections:
-            self._close(fd)
+        account = self.accounts.get(peer)
+        if account is not None and account.fd in self._connections:
+            self._close(account.fd)
 
     def check(self) -> None:
-        """Close the connections whose unfinished message exceeds the largest allowed one, unless the last check was just before."""
+        """Close the connections that exceed a limit or have lost their key, unless the last check was just before."""
         now_s = time.monotonic()
         if now_s - self._checked_at_s < self.pause_s or self._may_wait(now_s):
             return
         self._checked_at_s = now_s
-        heard = self._heard
-        self._heard = set()
-        heard_fds = {self._fds.get(peer) for peer in heard}
-        unfinished = {-1: 0}
+        accounts = {account.fd: account for account in self.accounts.copy().values()}
+        unfinished = {}
+        held = {}
+        of_strangers = {}
+        trusted_keys = set()
         for fd, connection in list(self._connections.items()):
             counts = traffic(fd)
-            num_bytes = counts.received_bytes
-            if fd in heard_fds:
-                connection.heard_at_s = now_s
-                connection.num_bytes = num_bytes
-                connection.is_used = True
-            elif num_bytes - connection.num_bytes > MAX_UNFINISHED_BYTES:
-                log.warning("closed a connection after %d bytes without the end of a message", num_bytes - connection.num_bytes)
+            account = accounts.get(fd) or PeerAccount(fd, b"")
+            if not self._review(connection, account, counts):
                 self._close(fd)
-            elif self._is_encrypted and _is_stuck(counts, now_s - connection.heard_at_s):
-                self._close(fd)
-            else:
-                unfinished[fd] = num_bytes - connection.num_bytes
+                continue
+            unfinished[fd] = counts.received_bytes - connection.num_bytes
+            if not connection.is_trusted:  # all its traffic counts, also what has left the memory
+                of_strangers[fd] = counts.received_bytes + account.sent_bytes
+            elif counts.received_bytes:  # else the system counts nothing
+                unsent_bytes = account.sent_bytes - counts.acknowledged_bytes - counts.unsent_bytes
+                held[fd] = max(unfinished[fd], counts.received_bytes - account.read_bytes) + max(0, unsent_bytes)
+                trusted_keys.add(account.key)
+        self._enforce(of_strangers, self._stranger_bytes, "bytes of strangers")
+        self._enforce(dict.fromkeys(of_strangers, 1), MAX_STRANGERS, "connections of strangers")
+        self._enforce(held, BUDGET_BYTES + KEY_BYTES * len(trusted_keys), "bytes in unfinished, unread and unsent messages")
         if sum(unfinished.values()) <= LARGE_BYTES:
             self._memory_bytes = None
         elif self._memory_bytes is None:
             self._memory_bytes = memory_bytes()
-        elif not self._is_encrypted and memory_bytes() - self._memory_bytes > 2 * MAX_UNFINISHED_BYTES:
-            log.warning("closed a connection, because the process has grown by too much during its unfinished message")
-            self._close(max(unfinished, key=unfinished.__getitem__))
-            self._memory_bytes = None
+        elif self._keyring is None and memory_bytes() - self._memory_bytes > 2 * MAX_UNFINISHED_BYTES:
+            self._enforce(unfinished, LARGE_BYTES, "unfinished bytes while the process grows")
+
+    def _review(self, connection: _Connection, account: PeerAccount, counts: Traffic) -> bool:
+        """Bring a connection up to date, and tell whether it may stay."""
+        if account.read_bytes != connection.read_bytes:
+            connection.read_bytes = account.read_bytes
+            connection.heard_at_s = self._checked_at_s
+            connection.num_bytes = counts.received_bytes
+        if counts.received_bytes - connection.num_bytes > MAX_UNFINISHED_BYTES:
+            log.warning("closed a connection from %s, because its message has no end", connection.host)
+            return False
+        if self._keyring is None:
+            connection.is_trusted = account.read_bytes > 0
+            return True
+        if _is_stuck(counts, self._checked_at_s - connection.heard_at_s):
+            return False
+        holder = self._keyring.holder(account.key)
+        connection.is_trusted = holder is not None and holder.is_trusted
+        return holder is not None or not account.key
+
+    def _enforce(self, amounts: dict[int, int], limit: int, what: str) -> None:
+        """Close connections until their amounts are within the limit: of the host that has most, the largest and then the oldest."""
+        if sum(amounts.values()) <= limit:
+            return
+        connections = self._connections.copy()
+        by_host = Counter[str]()
+        ranks = {}
+        for fd in sorted(reversed(amounts), key=amounts.__getitem__):  # noqa: C414  # of equal ones, the newest comes first
+            if fd in connections:
+                host = connections[fd].host
+                by_host[host] += amounts[fd]
+                ranks[fd] = by_host[host]  # what its host still has when it is this connection's turn
+        for fd in sorted(ranks, key=ranks.__getitem__):
+            limit -= amounts[fd]
+            if limit < 0:
+                log.warning("closed a connection from %s, because there are too many %s", connections[fd].host, what)
+                self._close(fd)
 
     def _may_wait(self, now_s: float) -> bool:
         """Whether a check of many connections can wait, because the process has hardly grown since the last one."""
@@ -162,8 +214,8 @@ class ConnectionGuard:
         return CHECK_S if self._memory_bytes is None else HURRIED_CHECK_S
 
     def _silence(self, fd: int) -> tuple[bool, float]:
-        """Sorts connections: first those without any message, then by their last one."""
-        return self._connections[fd].is_used, self._connections[fd].heard_at_s
+        """Sorts connections: first those of strangers, then by their last message."""
+        return self._connections[fd].is_trusted, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
         self.closed(fd)
@@ -171,8 +223,9 @@ class ConnectionGuard:
 
 
 def _is_stuck(counts: Traffic, age_s: float) -> bool:
-    """Whether a connection with keys has not been admitted in time. False if the system does not count its bytes."""
-    return 0 < counts.acknowledged_bytes <= WELCOME_BYTES and age_s > HANDSHAKE_S + 2 * counts.allowance_s
+    """Whether a connection with keys is not admitted in time, or sends too much before. False if the system does not count its bytes."""
+    is_late = age_s > HANDSHAKE_S + 2 * counts.allowance_s
+    return 0 < counts.acknowledged_bytes <= WELCOME_BYTES and (is_late or counts.received_bytes > HANDSHAKE_BYTES)
 
 
 def memory_bytes() -> int:

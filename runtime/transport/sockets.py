@@ -26,11 +26,11 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import locked
 from drlctl.runtime.keys.identity import OwnKey, curve_key, split_address, with_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, has_key, keys_dir
-from drlctl.runtime.transport.authentication import Gatekeeper, use_keys
+from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import MAX_FRAMES, num_bytes
-from drlctl.runtime.transport.guard import ConnectionGuard
+from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
 from drlctl.runtime.transport.tcp import ConnectionProgress, abort, limit_unacknowledged, traffic
 
@@ -63,6 +63,8 @@ libzmq counts only complete parts as signs of life, so a frame that takes longer
 In parts of this size it arrives on links of 0.1 Mbit/s or more."""
 CURVE_BYTES = 33
 """Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them. Source: RFC 26 of ZeroMQ, MESSAGE."""
+OVERHEAD_BYTES = CURVE_BYTES + 9
+"""Most bytes that a part adds on the wire, with its flags and its length. Source: RFC 23 of ZeroMQ."""
 MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
 """More than the largest message has. The rest of a longer one is thrown away, which takes a microsecond for each part."""
 COPY_BELOW_BYTES = 65536
@@ -175,14 +177,21 @@ class Context:
         self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 
-    def router(self, address: str = "tcp://127.0.0.1:*", max_part_bytes: int = PART_BYTES, max_unread: int = HIGH_WATER_MESSAGES) -> Router:
+    def router(
+        self,
+        address: str = "tcp://127.0.0.1:*",
+        max_part_bytes: int = PART_BYTES,
+        max_unread: int = HIGH_WATER_MESSAGES,
+        stranger_bytes: int = MAX_UNFINISHED_BYTES,
+    ) -> Router:
         """A bound socket that serves many peers.
 
         `max_part_bytes`: more for other programs, which do not send frames in parts. `max_unread`: messages of a peer that it holds.
+        `stranger_bytes`: the budget of all peers that are not yet trusted (guard.py). The first message of a peer must fit into it.
         """
         if self.keyring is None and not is_local(address):
             log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
-        return Router(self._context, address, self.keyring, max_part_bytes, max_unread)
+        return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
 
     def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
@@ -218,11 +227,13 @@ class Router:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
-        keyring: Keyring | None = None,
-        max_part_bytes: int = PART_BYTES,
-        max_unread: int = HIGH_WATER_MESSAGES,
+        keyring: Keyring | None,
+        max_part_bytes: int,
+        max_unread: int,
+        stranger_bytes: int,
     ) -> None:
         address = split_address(address)[0]
+        self._keyring = keyring
         self._gatekeeper = None
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
@@ -240,7 +251,7 @@ class Router:
             monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
             _attach(self._socket, "bind", address)
             undo.pop_all()
-        self._guard = ConnectionGuard(is_encrypted=keyring is not None)
+        self._guard = ConnectionGuard(keyring, stranger_bytes)
         self._num_displaced = 0
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
@@ -257,23 +268,30 @@ class Router:
                 return None
             peer = sender.bytes
             frames = _recv(self._socket) or []
-            if not self._guard.knows(peer):
+            key = read_key(sender) if self._keyring else b""
+            if peer not in self._guard.accounts:
                 with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
-                    self._guard.is_from(peer, int(sender.get(zmq.SRCFD)))
+                    self._guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
+            if account := self._guard.accounts.get(peer):
+                size = num_bytes(frames)
+                account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
             if not frames:
                 log.warning("closed a connection that sent a message of more than %d parts", MAX_PARTS)
                 self._guard.cut_off(peer)
                 continue
-            if self._gatekeeper is None:
+            if self._keyring is None:
                 return peer, frames
-            self.sender = self._gatekeeper.sender(sender)
+            self.sender = self._keyring.holder(key)
             self._last_part = sender
             if self.sender is not None:
                 return peer, frames
 
     def send(self, peer: bytes, frames: Sequence[Frame]) -> bool:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
-        return _send(self._socket, [peer, *frames])
+        is_sent = _send(self._socket, [peer, *frames])
+        if is_sent and (account := self._guard.accounts.get(peer)):
+            account.sent_bytes += num_bytes(frames)
+        return is_sent
 
     @property
     def sender_host(self) -> str:

@@ -132,6 +132,13 @@ def traffic(fd: int) -> Traffic:
     return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))
 
 
+def find_peer_host(fd: int) -> str:
+    """The IP address at the other end of a connection; empty if it has none, or has ended."""
+    with contextlib.suppress(OSError, IndexError), _borrowed(fd) as connection:
+        return str(connection.getpeername()[0])
+    return ""
+
+
 def limit_unacknowledged(fd: int, limit_s: float) -> None:
     """Let the kernel end a connection whose data are not acknowledged for this long. Source: RFC 5482, user timeout."""
     if sys.platform == "linux":

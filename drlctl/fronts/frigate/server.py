@@ -29,11 +29,12 @@ HANDSHAKE_S = 1.0
 """Longest wait for the device in a handshake."""
 FILE_S = 25.0
 """Longest time to load a file of Frigate, which waits for 30 s."""
-LOG_EVERY_S = 10.0
 LONGEST_WAIT_S = 0.5
 """Longest wait for a message.  A signal that another thread gets does not end the wait."""
 MAX_OPEN = 32
 """Most requests under way.  Frigate has one for each of its detectors."""
+MAX_OPEN_BYTES = 2 * MAX_TENSOR_BYTES
+"""Most bytes of their frames and files."""
 MAX_PEERS = 256
 """Connections whose models are remembered."""
 
@@ -44,6 +45,7 @@ class _OpenRequest(NamedTuple):
     otherwise: bytes
     """The reply if the work fails, or is not done by then."""
     work: Future[bytes]
+    num_bytes: int
 
 
 class FrigateServer:
@@ -57,8 +59,6 @@ class FrigateServer:
         """Connection -> the model file of its handshake, the oldest first."""
         self._open: list[_OpenRequest] = []
         self._is_stopping = False
-        self._log_at_s = 0.0
-        self._num_unlogged = 0
         with ExitStack() as stack:
             context = stack.enter_context(Context(insecure=config.insecure))
             self._router = stack.enter_context(closing(context.router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
@@ -99,10 +99,10 @@ class FrigateServer:
         elif peer not in self._file_names and not self._has_one_model:
             return
         work, limit_s, otherwise = self._work(self._file_names.get(peer, ""), header, content, now_s)
-        if len(self._open) >= MAX_OPEN:
-            self._fail(peer, otherwise, f"{MAX_OPEN} requests are under way")
+        if len(self._open) >= MAX_OPEN or len(content) + sum(request.num_bytes for request in self._open) > MAX_OPEN_BYTES:
+            self._fail(peer, otherwise, f"at most {MAX_OPEN} requests with {MAX_OPEN_BYTES} bytes may be under way")
             return
-        self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work)))
+        self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work), len(content)))
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
     def _work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
@@ -130,10 +130,6 @@ class FrigateServer:
                 self._open.append(request)
 
     def _fail(self, peer: bytes, reply: bytes, reason: str) -> None:
-        """Send the reply, and log the first failure and then at most one in LOG_EVERY_S."""
+        """Send the reply, and log the failure."""
         self._router.send(peer, [b"", reply])
-        self._num_unlogged += 1
-        if time.perf_counter() >= self._log_at_s:
-            log_state("requests of Frigate have failed", {"number": self._num_unlogged, "reason": reason}, "error")
-            self._log_at_s = time.perf_counter() + LOG_EVERY_S
-            self._num_unlogged = 0
+        log_state("requests of Frigate have failed", {"reason": reason}, "error")

@@ -84,13 +84,14 @@ QUIET_S = 0.5
 DRAIN_POLL_S = 0.02
 CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
-LOG_EVERY_S = 60.0
 MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
 BEHIND_S = 5.0
 """If messages have waited without a break for this time, the controller reads less of each report until none waits."""
 MAX_UNREAD = 16
 """Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
+STRANGER_BYTES = 8 << 20
+"""The budget of all peers that are not yet trusted.  A message to a controller has at most 64 kB."""
 
 
 class Daemon:
@@ -124,7 +125,6 @@ class Daemon:
         self._releases = ReleaseKeeper(self._source, self._supervisor, self.metrics, self._waker.wake, config.learning is not None)
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._reload_wanted = False
-        self._logged_at_s = -LOG_EVERY_S
         self._stop_at_s: float | None = None
         self._ticked_at_s = self._heard_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
 
@@ -142,7 +142,9 @@ class Daemon:
                 stack.callback(self._recorder.close)
             page = page_routes(self._supervisor, self.ready)
             context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
-            router = stack.enter_context(contextlib.closing(context.router(self._config.listen, max_unread=MAX_UNREAD)))
+            router = stack.enter_context(
+                contextlib.closing(context.router(self._config.listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
+            )
             http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
             self._page = _for_others(http.address) if http else ""
             parent = Descriptor(0) if self._config.exit_with_parent else None
@@ -307,9 +309,7 @@ class Daemon:
             self._supervisor.read(sender, report, self._ticked_at_s, is_behind=self._ticked_at_s - self._caught_up_at_s > BEHIND_S)
         except Exception:  # whatever a report causes, decisions go on
             self.metrics.malformed.inc()
-            if self._ticked_at_s - self._logged_at_s > LOG_EVERY_S:
-                self._logged_at_s = self._ticked_at_s
-                log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
+            log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
     def _roll_out(self, router: Router) -> None:
         """Tell all nodes at once if the releases or the turn have changed.  Other releases are saved first."""

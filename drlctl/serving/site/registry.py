@@ -60,7 +60,7 @@ class Registry:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
         if sender.key in self.removed:
             return REMOVED
-        if sender.roles == ("invited",):
+        if not sender.is_trusted:
             return "this key may only ask to join"
         claimed = message.tier if isinstance(message, NodeReport) else "device" if isinstance(message, DeviceReport | Observation) else None
         tier = self._tiers.get(sender.key, claimed)

@@ -106,7 +106,15 @@ def test_broken_requests_get_no_objects(device: str, caplog: pytest.LogCaptureFi
             assert plugin.socket.recv_multipart() == [bytes(480)]
         assert plugin.detect(np.nan * FLOATS) == []
         assert plugin.detect() == [pytest.approx(FOUND)]
-    assert caplog.text.count("requests of Frigate have failed") == 1
+    assert caplog.text.count("requests of Frigate have failed") == 6
+
+
+def test_frames_beyond_the_budget_are_refused(device: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr("drlctl.fronts.frigate.server.MAX_OPEN_BYTES", FLOATS.nbytes)
+    with detector(device, model="tomatoes") as plugin:
+        assert plugin.detect(FLOATS.repeat(2, 2)) == []
+        assert plugin.detect() == plugin.detect() == [pytest.approx(FOUND)]
+    assert "may be under way" in vars(caplog.records[0])["details"]["reason"]
 
 
 @pytest.mark.parametrize("name", ["pears.onnx", "net.onnx"])

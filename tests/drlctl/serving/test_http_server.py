@@ -20,7 +20,7 @@ def test_it_stops_without_an_error_while_a_page_follows_a_stream(caplog: pytest.
         await asyncio.Event().wait()
 
     with (
-        contextlib.closing(HttpServer("127.0.0.1:0", StreamingResponse(endless()), None, ())) as server,
+        contextlib.closing(HttpServer("127.0.0.1:0", StreamingResponse(endless()), None, (), set())) as server,
         urllib.request.urlopen(server.address, timeout=30) as stream,
     ):
         assert stream.readline() == b"first\n"

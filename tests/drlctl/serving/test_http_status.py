@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import datetime
 import socket
 import ssl
+import threading
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from starlette.responses import Response, StreamingResponse
 
 from drlctl.commands.options import pages_config
 from drlctl.runtime.errors import InvalidConfig
@@ -167,3 +170,86 @@ def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("socket.socket.__init__", refuse)
     with pytest.raises(InvalidConfig, match="not supported by protocol; choose another --http"):
         HttpStatus("[::1]:0", Healthy())
+
+
+def connect(pages: HttpStatus, certificate: Path | None = None, source: str = "127.0.0.1") -> socket.socket:
+    connection = socket.create_connection(("127.0.0.1", int(pages.address.rpartition(":")[2])), LIMIT_S, (source, 0))
+    if certificate is None:
+        return connection
+    return ssl.create_default_context(cafile=certificate).wrap_socket(connection, server_hostname="localhost")
+
+
+def make_request(path: str, *headers: str) -> bytes:
+    return "\r\n".join([f"GET {path} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
+
+
+def read_all(connection: socket.socket) -> bytes:
+    parts = []
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
+        while part := connection.recv(1 << 20):
+            parts.append(part)
+    return b"".join(parts)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize(("num_sent", "num_answered"), [(16, 16), (300, 0)])
+def test_only_few_requests_may_wait_on_a_connection(certificate: Path, has_tls: bool, num_sent: int, num_answered: int) -> None:
+    used = certificate if has_tls else None
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, used)) as pages, connect(pages, used) as connection:
+        connection.sendall((num_sent - 1) * make_request("/status") + make_request("/status", "Connection: close"))
+        assert read_all(connection).count(b"HTTP/1.1 401") == num_answered
+
+
+def test_many_short_headers_are_refused() -> None:
+    with serving() as pages, connect(pages) as connection:
+        connection.sendall(make_request("/livez", *["a:"] * 1000))
+        assert read_all(connection).startswith(b"HTTP/1.1 400")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_unread_responses_share_one_budget(certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
+    monkeypatch.setattr(http_server, "MAX_UNSENT_BYTES", 1_000_000)
+    used = certificate if has_tls else None
+    body = bytes(20_000_000)
+    with (
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", used, {"/large": lambda _: Response(body)})) as pages,
+        connect(pages, used) as deaf,
+        connect(pages, used) as honest,
+    ):
+        for connection in (deaf, honest):
+            connection.sendall(make_request("/large", "Connection: close"))
+            connection.recv(1)
+        assert read_all(honest).endswith(body)
+        assert len(read_all(deaf)) < len(body)
+
+
+def test_a_stream_ends_with_its_connection_although_a_request_waits_behind_it() -> None:
+    ended = threading.Event()
+
+    async def stream() -> AsyncIterator[bytes]:
+        try:
+            yield b"first"
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: StreamingResponse(stream())})) as pages:
+        with connect(pages) as connection:
+            connection.sendall(2 * make_request("/events"))
+            connection.recv(1)
+        assert ended.wait(LIMIT_S)
+
+
+def test_strangers_displace_neither_a_holder_of_the_token_nor_another_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN)) as pages, contextlib.ExitStack() as stack:
+        holder = stack.enter_context(connect(pages))
+        holder.sendall(make_request("/status", f"Authorization: Bearer {TOKEN}"))
+        holder.recv(1)
+        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)
+        newcomer = stack.enter_context(connect(pages, source="127.0.0.2"))
+        crowd = [stack.enter_context(connect(pages)) for _ in range(20)]
+        assert read_all(crowd[10]) == b""
+        for connection in (holder, newcomer):
+            connection.sendall(make_request("/livez", "Connection: close"))
+            assert read_all(connection).endswith(b"ok\n")

@@ -6,7 +6,9 @@ import json
 import logging
 import sys
 
-from drlctl.runtime.host.logs import JsonLines, TextLines
+import pytest
+
+from drlctl.runtime.host.logs import MAX_WARNINGS, STATE, JsonLines, TextLines, configure
 
 
 def line(formatter: logging.Formatter, **details: str | float) -> str:
@@ -42,3 +44,24 @@ def test_a_message_and_its_traceback_cannot_look_like_another_line() -> None:
     assert all(other.startswith("  ") and other.isprintable() for other in others)
     assert JsonLines().format(record).isprintable()
     assert json.loads(JsonLines().format(record))["text"] == f"refused {hostile}"
+
+
+@pytest.mark.parametrize("name", ["uvicorn.error", STATE.name])
+def test_a_flood_of_one_kind_ends_for_a_minute_and_hides_no_other(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    def warn(text: str, lineno: int, at_s: float) -> None:
+        logging.root.handle(
+            logging.makeLogRecord({"name": name, "levelno": logging.WARNING, "msg": text, "lineno": lineno, "created": at_s})
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        configure()
+        for _ in range(100):
+            warn("flood", 1, 0.0)
+        warn("other", 2, 1.0)
+        warn("flood", 1, 60.0)
+    *flood, other, later = capsys.readouterr().err.splitlines()
+    assert len(flood) == MAX_WARNINGS
+    assert "left_out" in flood[-1]
+    assert other.endswith("other")
+    assert later.endswith("flood")

@@ -8,11 +8,14 @@ import resource
 import socket
 import struct
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.keyring import allow, make_keys
 from drlctl.runtime.transport import guard
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, port_of
 from tests.runtime.live_helpers import wait_until
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -21,9 +24,9 @@ READY = b"\x05READY\x0bSocket-Type" + struct.pack(">I", 6) + b"DEALER"
 
 
 @contextlib.contextmanager
-def stranger(address: str) -> Iterator[socket.socket]:
+def stranger(address: str, host: str = "127.0.0.1") -> Iterator[socket.socket]:
     """A connected peer that can send what libzmq would never send."""
-    with socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))) as connection:
+    with socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2])), source_address=(host, 0)) as connection:
         connection.settimeout(20.0)
         connection.sendall(GREETING + b"\x04" + bytes([len(READY)]) + READY)
         connection.recv(len(GREETING), socket.MSG_WAITALL)
@@ -80,6 +83,7 @@ def test_a_message_of_many_frames_closes_its_connection(context: Context) -> Non
         with stranger(router.address) as talkative:
             talkative.sendall(b"\x01\x00" * 1000 + b"\x00\x00")
             assert Poller([router]).wait(20.0)
+            wait_until(lambda: router.num_connections == 2, "the guard to know the connections")
             assert router.recv() is None
             assert is_closed(talkative)
         asks(honest, router)
@@ -91,7 +95,9 @@ def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: C
     monkeypatch.setattr(guard, "_free_files", lambda: 5)
     with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as honest:
         first = asks(honest, router)
-        wait_until(lambda: asks(honest, router) == first and router._guard._connections[router._guard._fds[first]].is_used, "a check")
+        wait_until(
+            lambda: asks(honest, router) == first and router._guard._connections[router._guard.accounts[first].fd].is_trusted, "a check"
+        )
         with contextlib.ExitStack() as stack:
             for _ in range(20):
                 stack.enter_context(stranger(router.address))
@@ -104,6 +110,7 @@ def test_a_peer_can_be_cut_off(context: Context) -> None:
     """It connects again under another id."""
     with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as dealer:
         first = asks(dealer, router)
+        wait_until(lambda: router.num_connections == 1, "the guard to know the connection")
         router.cut_off(first)
 
         def has_another_id() -> bool:
@@ -118,3 +125,86 @@ def test_the_files_of_the_process_itself_are_not_for_connections(monkeypatch: py
     """With 1,024 files, fewer connections are allowed."""
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (1024, 1024))
     assert 500 < guard._free_files() < 768
+
+
+UNFINISHED = b"\x03" + struct.pack(">Q", 100_000) + bytes(100_000)
+WHOLE = b"\x00\x01a"
+
+
+def test_strangers_share_one_budget_which_trusted_peers_do_not_need(context: Context) -> None:
+    with contextlib.closing(context.router(stranger_bytes=250_000)) as router, contextlib.ExitStack() as stack:
+        known, *others = (stack.enter_context(stranger(router.address)) for _ in range(6))
+        known.sendall(WHOLE)
+        wait_until(lambda: router.recv() is not None, "the first message")
+        wait_until(lambda: router.num_connections == 6, "all connections")
+        known.sendall(5 * UNFINISHED)
+        for other in others:
+            other.sendall(UNFINISHED)
+        wait_until(lambda: router.num_connections == 3, "three strangers to be closed")
+        known.sendall(WHOLE)
+        wait_until(lambda: router.recv() is not None, "the large message")
+
+
+def test_a_host_with_many_strangers_displaces_only_its_own(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "MAX_STRANGERS", 3)
+    with contextlib.closing(context.router()) as router, stranger(router.address) as slow, contextlib.ExitStack() as stack:
+        crowd = [stack.enter_context(stranger(router.address, "127.0.0.2")) for _ in range(6)]
+        assert all(map(is_closed, crowd[:4]))
+        slow.sendall(WHOLE)
+        wait_until(lambda: router.recv() is not None, "the message")
+
+
+@pytest.mark.parametrize("kind", ["unfinished", "unread", "unsent"])
+def test_trusted_peers_share_one_budget(context: Context, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    """Each of the three alone is within it."""
+    monkeypatch.setattr(guard, "BUDGET_BYTES", 35_000_000 if kind == "unsent" else 150_000)
+    monkeypatch.setattr(guard, "KEY_BYTES", 0)
+    with contextlib.closing(context.router()) as router, contextlib.ExitStack() as stack:
+        peers = {}
+        for _ in range(3):
+            connection = stack.enter_context(stranger(router.address))
+            connection.sendall(WHOLE)
+            assert Poller([router]).wait(20.0)
+            received = router.recv()
+            assert received is not None
+            peers[received[0]] = connection
+        wait_until(lambda: router.num_connections == 3, "all connections")
+        for peer, connection in peers.items():
+            if kind == "unsent":
+                router.send(peer, [bytes(30_000_000)])
+            else:
+                connection.sendall(UNFINISHED + WHOLE if kind == "unread" else UNFINISHED)
+        wait_until(lambda: router.num_connections == 1, "two to be closed")
+
+
+def test_a_key_that_may_only_ask_to_join_is_a_stranger(tmp_path: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tokens and removed machines have such keys. Before its removal, the machine exchanges much more than both budgets."""
+    monkeypatch.setattr(guard, "BUDGET_BYTES", 0)
+    key = OwnKey(new_seed())
+    make_keys(tmp_path)
+    allow(tmp_path, "pi", key.public, ("peer",))
+    with (
+        Context(str(tmp_path)) as keyed,
+        contextlib.closing(keyed.router(stranger_bytes=10_000)) as router,
+        contextlib.closing(context.dealer(router.address, own=key)) as dealer,
+    ):
+        peer = asks(dealer, router)
+        for _ in range(20):
+            assert dealer.send([bytes(300_000)])
+            wait_until(lambda: router.recv() is not None, "the question")
+            assert router.send(peer, [bytes(300_000)])
+            wait_until(lambda: dealer.recv() is not None, "the answer")
+        allow(tmp_path, "pi", key.public, ("invited",))
+        wait_until(lambda: not router.send(peer, [b""]), "the end of the connection")
+
+
+def test_a_large_handshake_closes_its_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "HANDSHAKE_S", 1000.0)
+    make_keys(tmp_path)
+    with (
+        Context(str(tmp_path)) as keyed,
+        contextlib.closing(keyed.router()) as router,
+        socket.create_connection(("127.0.0.1", port_of(router.address)), 15.0) as connection,
+    ):
+        connection.sendall(GREETING.replace(b"NULL\0", b"CURVE") + UNFINISHED[:10_000])
+        assert is_closed(connection)

@@ -115,7 +115,9 @@ def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:
 def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[int] = []
     monkeypatch.setattr(guard, "traffic", lambda fd: looks.append(fd) or Traffic())
-    watching = guard.ConnectionGuard(max_connections=1000)
+    monkeypatch.setattr(guard, "_free_files", lambda: 1000)
+    monkeypatch.setattr(guard, "find_peer_host", lambda fd: "")
+    watching = guard.ConnectionGuard(None, 0)
     for fd in range(1000):
         watching.opened(fd)
     numbers = []
