@@ -30,7 +30,7 @@ from pathlib import Path
 
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.runtime.transport.tcp import Traffic, abort, find_peer_host, traffic
+from drlctl.runtime.transport.tcp import Traffic, abort, find_peer, traffic
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +73,7 @@ class PeerAccount:
 @dataclass(slots=True)
 class _Connection:
     host: str
+    port: int
     heard_at_s: float
     """When it delivered its last complete message; before the first one, when it was accepted."""
     num_bytes: int = 0
@@ -85,8 +86,9 @@ class _Connection:
 class ConnectionGuard:
     """The connections of one listening socket by file descriptor. Another thread may use `accounts` and `cut_off`."""
 
-    def __init__(self, keyring: Keyring | None, stranger_bytes: int) -> None:
-        """`keyring`: None without keys. `stranger_bytes`: the budget of all strangers together."""
+    def __init__(self, port: int, keyring: Keyring | None, stranger_bytes: int) -> None:
+        """`port`: 0 without TCP. `keyring`: None without keys. `stranger_bytes`: the budget of all strangers together."""
+        self._port = port
         self._keyring = keyring
         self._stranger_bytes = stranger_bytes
         self._memory_bytes: int | None = None
@@ -107,7 +109,7 @@ class ConnectionGuard:
 
     def opened(self, fd: int) -> None:
         """A connection was accepted. If there are too many, close the one that has been silent for longest."""
-        self._connections[fd] = _Connection(find_peer_host(fd), time.monotonic())
+        self._connections[fd] = _Connection(*find_peer(fd, self._port), time.monotonic())
         if len(self._connections) > self._max_connections:
             self.check()
             silent = min(self._connections, key=self._silence)
@@ -124,8 +126,7 @@ class ConnectionGuard:
 
     def cut_off(self, peer: bytes) -> None:
         """Close the connection of a peer, which may connect again."""
-        account = self.accounts.get(peer)
-        if account is not None and account.fd in self._connections:
+        if account := self.accounts.get(peer):
             self._close(account.fd)
 
     def check(self) -> None:
@@ -161,6 +162,7 @@ class ConnectionGuard:
             self._memory_bytes = memory_bytes()
         elif self._keyring is None and memory_bytes() - self._memory_bytes > 2 * MAX_UNFINISHED_BYTES:
             self._enforce(unfinished, LARGE_BYTES, "unfinished bytes while the process grows")
+        self._checked_at_s = time.monotonic()  # so that a long check leaves time for the events
 
     def _review(self, connection: _Connection, account: PeerAccount, counts: Traffic) -> bool:
         """Bring a connection up to date, and tell whether it may stay."""
@@ -218,8 +220,13 @@ class ConnectionGuard:
         return self._connections[fd].is_trusted, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
+        """libzmq's events arrive late, so the descriptor may belong to another connection or another listener by now."""
+        connection = self._connections.get(fd)
         self.closed(fd)
-        abort(fd)
+        if connection is None:
+            return
+        if not self._port or (connection.port and find_peer(fd, self._port) == (connection.host, connection.port)):
+            abort(fd)
 
 
 def _is_stuck(counts: Traffic, age_s: float) -> bool:

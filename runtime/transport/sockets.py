@@ -251,11 +251,11 @@ class Router:
             monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
             _attach(self._socket, "bind", address)
             undo.pop_all()
-        self._guard = ConnectionGuard(keyring, stranger_bytes)
+        bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
+        self._guard = ConnectionGuard(port_of(bound), keyring, stranger_bytes)
         self._num_displaced = 0
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
-        bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
         self.address = with_key(bound, keyring.own.public) if keyring is not None else bound
         """With the key, if it has one, as clients need it."""
 

@@ -132,11 +132,12 @@ def traffic(fd: int) -> Traffic:
     return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))
 
 
-def find_peer_host(fd: int) -> str:
-    """The IP address at the other end of a connection; empty if it has none, or has ended."""
-    with contextlib.suppress(OSError, IndexError), _borrowed(fd) as connection:
-        return str(connection.getpeername()[0])
-    return ""
+def find_peer(fd: int, port: int) -> tuple[str, int]:
+    """The host and port at the other end of a TCP connection to this local port; ("", 0) if the descriptor is anything else."""
+    with contextlib.suppress(OSError), _borrowed(fd) as connection:
+        if connection.getsockname()[1:2] == (port,):
+            return tuple(connection.getpeername()[:2])
+    return "", 0
 
 
 def limit_unacknowledged(fd: int, limit_s: float) -> None:

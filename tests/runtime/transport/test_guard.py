@@ -208,3 +208,18 @@ def test_a_large_handshake_closes_its_connection(tmp_path: Path, monkeypatch: py
     ):
         connection.sendall(GREETING.replace(b"NULL\0", b"CURVE") + UNFINISHED[:10_000])
         assert is_closed(connection)
+
+
+def test_a_descriptor_that_another_listener_has_taken_over_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "MAX_STRANGERS", 0)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as other,
+        socket.create_connection(other.getsockname()) as client,
+        other.accept()[0] as taken,
+    ):
+        late = guard.ConnectionGuard(1, None, 0)
+        late.opened(taken.fileno())
+        late.check()
+        assert late.num_connections == 0
+        taken.sendall(b"a")
+        assert client.recv(1) == b"a"

@@ -116,8 +116,8 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
     looks: list[int] = []
     monkeypatch.setattr(guard, "traffic", lambda fd: looks.append(fd) or Traffic())
     monkeypatch.setattr(guard, "_free_files", lambda: 1000)
-    monkeypatch.setattr(guard, "find_peer_host", lambda fd: "")
-    watching = guard.ConnectionGuard(None, 0)
+    monkeypatch.setattr(guard, "find_peer", lambda fd, port: ("", 0))
+    watching = guard.ConnectionGuard(1, None, 0)
     for fd in range(1000):
         watching.opened(fd)
     numbers = []
