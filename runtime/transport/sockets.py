@@ -69,6 +69,10 @@ MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
 """More than the largest message has. The rest of a longer one is thrown away, which takes a microsecond for each part."""
 COPY_BELOW_BYTES = 65536
 """Smaller frames are copied, which is faster. Larger ones are sent without a copy, and their buffers must not change."""
+ZERO_COPY_RECV = 10
+"""libzmq's option ZMQ_ZERO_COPY_RECV, which pyzmq does not name. If it is on, a part of a few bytes can hold a buffer of 8 kB.
+
+Larger parts than that buffer are received in the same way without it."""
 
 Change = Literal["opened", "closed", "stopped", "other"]
 
@@ -174,6 +178,7 @@ class Context:
 
     def __init__(self, keys: str = "", insecure: bool = False) -> None:
         self._context = zmq.Context()
+        self._context.set(ZERO_COPY_RECV, 0)
         self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 

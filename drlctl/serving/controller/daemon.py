@@ -90,8 +90,8 @@ BEHIND_S = 5.0
 """If messages have waited without a break for this time, the controller reads less of each report until none waits."""
 MAX_UNREAD = 16
 """Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
-STRANGER_BYTES = 8 << 20
-"""The budget of all peers that are not yet trusted.  A message to a controller has at most 64 kB."""
+STRANGER_BYTES = 24 << 20
+"""The budget of all peers that are not yet trusted.  1,000 devices that connect at once to a busy controller need half of it."""
 
 
 class Daemon:

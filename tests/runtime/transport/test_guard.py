@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from drlctl.runtime.keys.identity import OwnKey, new_seed
@@ -223,3 +224,14 @@ def test_a_descriptor_that_another_listener_has_taken_over_stays_open(monkeypatc
         assert late.num_connections == 0
         taken.sendall(b"a")
         assert client.recv(1) == b"a"
+
+
+def test_a_small_part_keeps_no_large_buffer(context: Context) -> None:
+    """If the parts stayed in libzmq's buffer, their distance in memory would be that on the wire."""
+    with contextlib.closing(context.router()) as router, stranger(router.address) as peer:
+        peer.sendall(b"\x01\x64" + bytes(100) + b"\x00\x64" + bytes(100))
+        assert Poller([router]).wait(20.0)
+        received = router.recv()
+        assert received is not None
+        first, second = (np.frombuffer(part, np.uint8).ctypes.data for part in received[1])
+        assert second - first != 102
