@@ -13,10 +13,6 @@ def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
     return "+".join(tier for tier, start, stop in zip(TIERS, bounds, bounds[1:], strict=False) if stop > start)
 
 
-DEVICE_ONLY = "device only"
-INNER_CUT = "inner cut"
-
-
 def choice(decision: Decision, tiers: str) -> str:
     """What the device sends, and where to: `webp1 to edge`, or `input to cloud` for the input as it is.
 
@@ -25,4 +21,4 @@ def choice(decision: Decision, tiers: str) -> str:
     first = tiers.partition("+")[0]
     if first != "device":
         return f"{'input' if decision.codec == IDENTITY else decision.codec} to {first}"
-    return DEVICE_ONLY if tiers == first else INNER_CUT
+    return "device only" if tiers == first else "inner cut"

@@ -53,14 +53,13 @@ def policies_report(
         Section("", _top(summary, objective, live), only="page"),
         Section("", [Text(_conditions(summary))], only="terminal"),
         Section("Cost", [plot for plot in plots if plot.name in FIRST_PLOTS]),
-        Section("The system", [plot for plot in plots if plot.name == "routes"]),
         Section("All policies", [policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
         Section("", _legend(summary), only="page"),
         Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := job_grid(summary)) else []),
         Section("", [Text(_findings(summary))], only="terminal"),
         Section("Simulator against live system", _gap(summary.sim_to_live) if summary.sim_to_live else [], only="page"),
         Section("The live check", [policies_grid(live, name="live")] if live else [], only="page"),
-        Section("Latency, decisions and training", [plot for plot in plots if plot.name not in (*FIRST_PLOTS, "routes")]),
+        Section("Latency, decisions and training", [plot for plot in plots if plot.name not in FIRST_PLOTS]),
         Section("Files of this run", [*_files(summary, live), *sheets, *([Sheet("requests", records)] if records else [])], only="page"),
     ]
     return Report(f"Offloading policies on {summary.scenario}", sections)

@@ -44,6 +44,12 @@ def test_measurements_and_hosts_do_not_count() -> None:
     }
 
 
+def test_a_manifest_with_mean_scores_keeps_its_version() -> None:
+    older = msgspec.to_builtins(TINY)
+    older["variants"]["fp32"]["mean_score"] = {"test": [0.5, 0.6]}
+    assert parse_manifest(msgspec.json.encode(older), "older").version == TINY.version
+
+
 def test_a_new_field_counts_only_without_its_default() -> None:
     class Later(Manifest, frozen=True, kw_only=True):
         colours: str = "rgb"

@@ -14,17 +14,13 @@ from drlctl.experiments.output.style import Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.figures.agreement import BAND, against_measured
-from drlctl.experiments.studies.policies.figures.choices import choices, choices_by_rate
 from drlctl.experiments.studies.policies.figures.cost import cost_by_load, cost_by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData
 from drlctl.experiments.studies.policies.figures.decisions import cuts, exits
 from drlctl.experiments.studies.policies.figures.latency import latency_breakdown, latency_distribution
 from drlctl.experiments.studies.policies.figures.learning import learning_curve
-from drlctl.experiments.studies.policies.figures.sizes import accuracy_by_bytes
-from drlctl.experiments.studies.policies.figures.topology import routes
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.files import read_json
-from drlctl.runtime.profiling.profile import load_profile
 
 
 class _Scores(msgspec.Struct, frozen=True):
@@ -41,19 +37,9 @@ def run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records
         records=records,
         curve=read_curve(folder.training / CURVE_NAME),
         scores=read_json(manifest, _Scores, "a bundle's manifest").scores if manifest.exists() else {},
-        topology=folder.load_scenario().topology,
-        profile=load_profile(folder.profile) if folder.profile.exists() else None,
     )
     of_records = msgspec.structs.replace(data, summary=live or summary)
-    caption = (
-        "Devices, edges and the cloud, with the time of the full model on each. A line is a route. In a live run, widths and"
-        " percentages are shares of the requests that the cheapest policy sent to edges."
-    )
-    return [
-        _plot(of_records, routes, "routes", "Nodes and routes", caption),
-        *summary_plots(data),
-        *(live_plots(of_records) if records else ()),
-    ]
+    return [*summary_plots(data), *(live_plots(of_records) if records else ())]
 
 
 def _plot(data: PlotData, draw: Callable[[PlotData], Figure | None], name: str, title: str, caption: str) -> Plot:
@@ -71,14 +57,6 @@ def summary_plots(data: PlotData) -> list[Plot]:
             "learning",
             "Learning curve",
             "Mean simulated cost per request during training. Lines: the heuristics on the same episodes, which are not trained on.",
-        ),
-        plot(
-            accuracy_by_bytes,
-            "sizes",
-            "Accuracy and bytes",
-            "Accuracy of the full network on the test split against the bytes that leave the device."
-            " Dots: the picture in different formats. Crosses: inner cuts, named for the smallest variant."
-            " Times: the device's work before it can send.",
         ),
     ]
 
@@ -98,19 +76,6 @@ def live_plots(data: PlotData) -> list[Plot]:
             "breakdown",
             "Latency by place",
             "Mean latency of answered live requests, in the order of a request's path. The links' parts include waiting for the link.",
-        ),
-        plot(
-            choices,
-            "choices",
-            "What the device sends",
-            "Share of the live requests. `input` is the picture or other input as it is, `webp30` the picture in this format."
-            " Inner cut: the device computes the first stages and sends their result.",
-        ),
-        plot(
-            choices_by_rate,
-            "choices-by-rate",
-            "What the device sends, by the rate of the uplink",
-            "Each bar has the same number of live requests. The rate is that of the emulated uplink when the request arrived.",
         ),
         plot(
             exits,

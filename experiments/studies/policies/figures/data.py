@@ -11,8 +11,6 @@ from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, policy_colou
 from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.topology import Topology
 
 
 class PlotData(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,9 +22,6 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
     """Evaluations during the training of the learned policy, if it was trained in this run."""
     scores: Mapping[str, float] = {}
     """Policy -> mean cost on the simulated episodes of these evaluations."""
-    topology: Topology = Topology()
-    profile: Profile | None = None
-    """That of the run, if it has one."""
 
     @property
     def policies(self) -> tuple[str, ...]:
