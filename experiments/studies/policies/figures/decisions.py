@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +11,6 @@ from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
 from drlctl.experiments.results.records import by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, policy_rows
-from drlctl.experiments.studies.policies.summary import DecisionShare
 
 _HATCHES = ("", "/////", ".....", "xxxx")
 _PANELS_PER_ROW = 4
@@ -33,7 +31,7 @@ def exits(data: PlotData) -> Figure | None:
         }
         for exit, variant in sorted(kinds)
     }
-    return share_bars(data, lambda share: _name(share.exit, share.variant), styles.__getitem__, tuple(styles))
+    return _draw_bars(data, styles)
 
 
 def cuts(data: PlotData) -> Figure | None:
@@ -66,19 +64,19 @@ def _name(exit: int, variant: str) -> str:
     return f"exit {exit}, {variant}"
 
 
-def share_bars(
-    data: PlotData, key_of: Callable[[DecisionShare], str], style_of: Callable[[str], dict[str, Any]], order: Sequence[str]
-) -> Figure | None:
-    """A horizontal bar to 100 % for each policy, with a segment for each key in `order`."""
+def _draw_bars(data: PlotData, styles: dict[str, dict[str, Any]]) -> Figure | None:
+    """A horizontal bar to 100 % for each policy, with a segment for each exit and variant in `styles`."""
     decisions = {name: policy.decisions for name, policy in data.summary.policies.items() if policy.decisions}
     if not decisions:
         return None
     figure, axes = policy_rows(data, list(decisions), "share of requests, %", 1.0)
     start = np.zeros(len(decisions))
-    for key in order:
-        part = np.array([100 * sum(share.fraction for share in shares if key_of(share) == key) for shares in decisions.values()])
+    for key, style in styles.items():
+        part = np.array(
+            [100 * sum(share.fraction for share in shares if _name(share.exit, share.variant) == key) for shares in decisions.values()]
+        )
         if part.any():
-            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style_of(key))
+            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style)
             axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
             start += part
     axes.set_xlim(0, 100)
