@@ -9,11 +9,12 @@ derived from its measured times.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.catalogue import MAX_DECISIONS, build_catalogue, regret
+from drlctl.envs.cost.catalogue import MAX_DECISIONS, TINY_COST, build_catalogue, sample_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.make import shipped_profile
 from drlctl.envs.scenario import NO_TECHNIQUES, Techniques, load_scenario
@@ -31,6 +32,22 @@ CODECS = {"fp16": (0.50, 1e-4, 0.0), "int8": (0.25, 2e-4, 0.004), "int8+zstd": (
 """SYNTHETIC codec -> (share of the bytes, seconds of the device to encode 10 kB, share of right answers that become wrong)."""
 LEAVING = (0.5, 0.3, 0.2)
 """SYNTHETIC share of the examples that stop at each exit."""
+
+
+def regret(cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int) -> tuple[float, float]:
+    """Mean and largest relative regret of the decisions `chosen` against all decisions, over `samples` states drawn from `seed`.
+
+    The relative regret is (best cost of `chosen` - best cost of all) / best cost of all.
+    """
+    total = 0.0
+    worst = 0.0
+    members = np.array(chosen)
+    for costs in sample_costs(cost_model, samples, seed):
+        best = np.maximum(costs.min(axis=0), TINY_COST)
+        losses = costs[members].min(axis=0) / best - 1
+        total = total + float(losses.sum(dtype=np.float64))
+        worst = max(worst, float(losses.max()))
+    return total / samples, worst
 
 
 def with_variants(profile: Profile, rng: np.random.Generator) -> Profile:

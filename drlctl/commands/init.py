@@ -64,6 +64,7 @@ def command(
     It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
     options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
     """
+    from drlctl.envs.workload import ALLOWANCE_KEYS
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
@@ -84,13 +85,11 @@ def command(
         services.check_systemd()
     with ProgressLine() as progress:
         first = founding.first_release(folder, models or (), bundle, progress)
-    before = read_site_scenario(folder)
     founding.prepare_site(folder, listen, http, address or (), settings or ())
-    scenario = read_site_scenario(folder)
     if first is not None:
         model_dirs, trained = first
-        publish(folder, model_dirs, trained or generalist_bundle(model_dirs[0], scenario))
-    elif scenario != before:
+        publish(folder, model_dirs, trained or generalist_bundle(model_dirs[0], read_site_scenario(folder)))
+    elif any(setting.startswith(ALLOWANCE_KEYS) for setting in settings or ()):
         note(renew_policy(folder))
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
     machine = founding.prepare_node(folder, name, tier, options)

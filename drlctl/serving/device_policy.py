@@ -94,5 +94,5 @@ class DeviceBundles:
         allowed = [decision for decision in cost_model.decisions if self.allowance.allows(manifest, decision)]
         if len(allowed) == cost_model.num_decisions:
             return bundle
-        log.warning("workload.max_changed_answers allows only %d of the policy's %d decisions", len(allowed), cost_model.num_decisions)
+        log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
         return bundle.fitted(cost_model.restrict(allowed))

@@ -6,6 +6,7 @@ The bundle has the reference times of the model.  Each device fits them to the s
 from __future__ import annotations
 
 import hashlib
+import logging
 
 import msgspec
 
@@ -15,8 +16,11 @@ from drlctl.envs.cost.catalogue import catalogue_for_any_machines, decisions_dig
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import schema_of
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
+from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import Profile
+
+log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
@@ -48,6 +52,9 @@ def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     built = build_cost_model(profile, within_profile(scenario, profile))
     every = msgspec.structs.replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
+    for name in scenario.workload.allow_lossy:
+        if not any(name in find_techniques(profile, decision) for decision in useful):
+            log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
     return catalogue_for_any_machines(every.restrict(useful) if useful else every)
 
 

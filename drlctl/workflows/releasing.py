@@ -48,6 +48,7 @@ def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = 
     decided = folder.bundle(folder.read(number).release).manifest.cost_model
     for model_dir in model_dirs:
         manifest = load_manifest(model_dir)
+        scenario.workload.allowance.check(manifest)
         if manifest.model == decided.model and not decided.fits_version(manifest.version):
             return generalist_bundle(model_dir, scenario)
     return generalist_bundle(model_dirs[0], scenario) if model_dirs and decided.model in removed else None

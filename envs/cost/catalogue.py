@@ -49,7 +49,7 @@ _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
 _LARGER_FILES = (1.0, 10.0, 100.0)
 """An application's pictures may be so many times larger than the model's examples."""
 _UNREACHABLE_COST = 1e9
-_TINY_COST = 1e-9
+TINY_COST = 1e-9
 
 
 def decisions_digest(decisions: Sequence[Decision]) -> str:
@@ -109,22 +109,6 @@ def always_included(cost_model: CostModel) -> list[int]:
     wanted = {(exit, (end, end)) for exit, end in enumerate(ends)} | {(len(ends) - 1, (0, ends[-1])), (len(ends) - 1, (0, 0))}
     plain = [i for i, d in enumerate(cost_model.decisions) if d.variant == reference and d.codec == "identity" and not d.early_exit]
     return [i for i in plain if (cost_model.decisions[i].exit, cost_model.decisions[i].cuts) in wanted]
-
-
-def regret(cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int) -> tuple[float, float]:
-    """Mean and largest relative regret of the decisions `chosen` against all decisions, over `samples` states drawn from `seed`.
-
-    The relative regret is (best cost of `chosen` - best cost of all) / best cost of all.
-    """
-    total = 0.0
-    worst = 0.0
-    members = np.array(chosen)
-    for costs in _sampled_costs(cost_model, samples, seed):
-        best = np.maximum(costs.min(axis=0), _TINY_COST)
-        losses = costs[members].min(axis=0) / best - 1
-        total = total + float(losses.sum(dtype=np.float64))
-        worst = max(worst, float(losses.max()))
-    return total / samples, worst
 
 
 # ---------------------------------------------------------------- sampled states and prices
@@ -188,7 +172,7 @@ def _backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray
 # ---------------------------------------------------------------- costs in these states
 
 
-def _sampled_costs(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> Iterator[FloatArray]:
+def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> Iterator[FloatArray]:
     """Yield the costs of every decision in sampled states, in blocks float32 [D, n].  Unreachable decisions cost 1e9."""
     rng = np.random.default_rng(seed)
     raw = sample_states(cost_model, samples, rng)
@@ -219,8 +203,8 @@ def _relative_costs(cost_model: CostModel, samples: int, seed: int, larger_files
     num = min(samples, max(1, _MAX_PAIRS // cost_model.num_decisions))
     relative = np.empty((cost_model.num_decisions, num), np.float32)
     start = 0
-    for costs in _sampled_costs(cost_model, num, seed, larger_files):
-        best = np.maximum(costs.min(axis=0), _TINY_COST)
+    for costs in sample_costs(cost_model, num, seed, larger_files):
+        best = np.maximum(costs.min(axis=0), TINY_COST)
         relative[:, start : start + costs.shape[1]] = costs / best - 1
         start += costs.shape[1]
     return relative

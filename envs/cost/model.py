@@ -319,8 +319,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 
 def allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
-    """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows."""
+    """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
     allowance = scenario.workload.allowance
+    allowance.check(profile)
     valid = tuple(each for each in valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
     if limit >= 1:

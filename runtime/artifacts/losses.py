@@ -10,6 +10,7 @@ from typing import Protocol
 
 import msgspec
 
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.common import Fraction
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
@@ -80,6 +81,14 @@ class Allowance(msgspec.Struct, frozen=True):
             return True
         found = (evidence or {}).get(name_choice(used))
         return found is not None and found.bound <= (self.share or 0)
+
+    def check(self, model: JudgedModel) -> None:
+        """Raise InvalidConfig for a share that a task cannot keep."""
+        if model.models and self.share not in (None, 1) and EXITS not in self.techniques:
+            raise InvalidConfig(
+                "workload.max_changed_answers cannot limit a task, whose devices have only the smallest model; serve the largest model"
+                " alone, or accept the answers of the smaller ones with --set 'workload.allow_lossy=[\"exits\"]'"
+            )
 
 
 DEFAULT_ALLOWANCE = Allowance()

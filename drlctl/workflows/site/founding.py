@@ -80,6 +80,10 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
         members.settings = change_settings(members.settings, settings)
+        releases = ReleaseFolder(folder)
+        if settings and (number := releases.present()):
+            for model in releases.read(number).release.models:
+                scenario_of(members.settings).workload.allowance.check(releases.manifest(model))
     ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
 
 

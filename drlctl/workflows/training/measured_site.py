@@ -81,7 +81,10 @@ def renew_policy(site: Path) -> str:
     if bundle.manifest.provenance.timesteps:
         return "the trained policy keeps those of its choices that are allowed; `drlctl train --site` trains one with further choices"
     scenario = read_site_scenario(site)
-    release, _ = publish(site, [], generalist_for(_build_reference(manifest, scenario), scenario), "direct")
+    renewed = generalist_for(_build_reference(manifest, scenario), scenario)
+    if renewed.manifest.catalogue_digest == bundle.manifest.catalogue_digest:
+        return "these settings do not change the policy's choices; `drlctl models show` has the bound of each lossy one"
+    release, _ = publish(site, [], renewed, "direct")
     return f"release {release.number} has a policy with the choices that are allowed now"
 
 

@@ -134,7 +134,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
         "colour pictures": (("colours",), spec.input.shape[1:2] == (3,)),
         "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
         "--answer class or labels": (("scores",), spec.answer in (CLASS, LABELS)),
-        "--answer class, labels or boxes": (("classes",), spec.answer in (CLASS, LABELS, BOXES)),
+        "an answer with classes": (("classes",), spec.answer not in ("embedding", TENSORS)),
         "--answer boxes": (("boxes", "min_confidence", "max_overlap"), spec.answer == BOXES),
     }
     for need, (names, is_met) in needs.items():

@@ -49,8 +49,10 @@ NUM_WITHOUT_BOUND = 30
 """If there is not enough evidence, only so many examples are tested, for a first impression."""
 TENSOR_CODECS = ("fp16", "int8")
 """They are tested on the full model, at all cuts at once.  A request passes at most two."""
-COPY_DISTANCE = 0.05
-"""Inputs with a smaller Canberra distance per value are copies, if their answers have the same classes."""
+COPY_DISTANCE = 0.1
+"""Inputs whose Euclidean distance is a smaller share of their length are copies, if their answers have the same classes."""
+DARK_LEVELS = 48
+"""Grey levels that are added to a picture before that, so that a sensor's noise in the dark does not count as a difference."""
 SKETCH_SIDE = 16
 SKETCH_VALUES = 1024
 """Copies are found with thumbnails of this side, and with so many values of other inputs."""
@@ -195,9 +197,9 @@ def _limit_per_class(distinct: dict[int, frozenset[int]], most: int) -> list[int
 
 
 def _inspect(engine: Engine, inputs: Tensors) -> _Example:
-    """The sketch of a picture does not depend on its brightness."""
+    """The sketch of a picture hardly depends on its brightness."""
     if engine.manifest.pictures is not None:
-        values = block_means(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + 1
+        values = block_means(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + DARK_LEVELS
         values /= values.mean()
     else:
         values = np.nan_to_num(np.concatenate(inputs, axis=None, dtype=np.float64), posinf=0.0, neginf=0.0)
@@ -206,11 +208,8 @@ def _inspect(engine: Engine, inputs: Tensors) -> _Example:
 
 
 def _is_copy(sketch: np.ndarray, sketches: Sequence[np.ndarray]) -> bool:
-    """Values that are 0 in both inputs, such as padding, are left out.  Source: Lance and Williams, Computer Journal 9(1), 1966."""
     others = np.reshape(sketches, (len(sketches), sketch.size))
-    sums = np.abs(others) + np.abs(sketch)
-    distances = np.abs(others - sketch) / np.where(sums > 0, sums, 1)
-    return bool(np.any(distances.sum(axis=1) <= COPY_DISTANCE * np.count_nonzero(sums, axis=1)))
+    return bool(np.any(np.linalg.norm(others - sketch, axis=1) <= COPY_DISTANCE * np.linalg.norm(sketch)))
 
 
 # ---------------------------------------------------------------- the answers of the choices
@@ -227,8 +226,6 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
             yield from (choose(codec=codec) for codec in TENSOR_CODECS)
         if manifest.pictures is not None:
             yield from (choose(codec=codec) for codec in PICTURE_CODECS)
-        if manifest.models and variant == manifest.full_variant:
-            continue  # the owner has chosen the models of a task
         yield from (choose(exit=exit) for exit in range(last))
         if info.exit_thresholds:
             yield choose(early_exit=True)
@@ -260,7 +257,7 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
             score = min(score, 1 - difference_of(outputs, exact).relative)
         time_s = manifest.reference_s(choice.variant, 0, manifest.exit_ends[exit], exit)
         counts_for = classes or _find_classes(manifest, found)
-        trials.append(_Trial(score < kind.right_from, counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
+        trials.append(_Trial(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
     return trials
 
 

@@ -118,6 +118,19 @@ def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> Non
         scenario_of([f"workload.{setting}"])
 
 
+def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
+    task = manifest_profile(replace(OWN, models=("small", "large")))
+    with pytest.raises(InvalidConfig, match="cannot limit a task"):
+        allowed_decisions(task, scenario_of(["workload.max_changed_answers=0"]))
+    assert {each.variant for each in allowed_decisions(task, scenario_of([]))} == {"fp32"}
+
+
+def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    generalist_for(manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
+    (warning,) = caplog.messages
+    assert "'pruned'" in warning
+
+
 def test_no_frame_is_skipped_and_no_answer_reused_by_default() -> None:
     topology = scenario_of([]).topology
     assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (None, None, None)

@@ -6,6 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from benchmarks.catalogue import regret
 from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
@@ -14,7 +15,6 @@ from drlctl.envs.cost.catalogue import (
     build_catalogue,
     catalogued,
     decisions_digest,
-    regret,
     sample_prices,
     sample_states,
 )

@@ -6,7 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import build_catalogue, regret
+from benchmarks.catalogue import regret
+from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.exit_paths import FACTS, exit_paths_of, right_answers
 from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
 from drlctl.envs.cost.predictor import Predictor

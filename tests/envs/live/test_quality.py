@@ -45,9 +45,11 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").of_model(manifest.model)
-    workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=5.0)
+    workload = msgspec.structs.replace(
+        scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=5.0, max_changed_answers=1
+    )
     scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
-    with launch_nodes(scenario.topology, directory) as nodes:
+    with launch_nodes(scenario.topology, directory, allowance=workload.allowance) as nodes:
         profile = measure_profile(nodes.addresses, directory, scenario="calm", scenario_digest="", codecs=(CODEC,), max_attempts=1)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))

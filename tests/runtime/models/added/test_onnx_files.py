@@ -263,6 +263,6 @@ def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkey
 
 def test_differences_by_hand() -> None:
     """A small value counts beside large ones.  Integers, shapes and the places of NaN must be equal."""
-    assert difference_of([np.float32([4, 1.5, np.nan])], [np.float32([4, 1, np.nan])])[:2] == pytest.approx((0.5 / (1 + 2.5), 0.5))
+    assert difference_of([np.float32([4, 1.5, np.nan])], [np.float32([4, 1, np.nan])])[:2] == pytest.approx((0.5 / (1 + 1), 0.5))
     for found, expected in (([1], [2]), ([1.0, 1.0], [1.0]), ([np.nan], [1.0]), ([1.0], [np.inf])):
         assert difference_of([np.array(found)], [np.array(expected)]).relative == np.inf

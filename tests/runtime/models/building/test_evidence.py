@@ -149,6 +149,28 @@ def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) 
     assert all(evidence.lack and evidence.bound == 1 for evidence in add_classifier(tmp_path, copies).manifest.evidence.values())
 
 
+def test_noise_in_the_dark_makes_no_new_example(tmp_path: Path) -> None:
+    nights = np.random.default_rng(0).normal(3, 2, (40, 16, 16, 3)).clip(0).astype(np.uint8)
+    assert add_classifier(tmp_path, nights).manifest.evidence["int8"].num_examples == 0
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.parametrize(("answer", "shape"), [("labels", (3,)), ("sequence", (5, 3)), ("map", (4, 4, 3)), ("embedding", (5, 3))])
+def test_each_kind_of_answer_has_evidence_that_can_fail(
+    tmp_path: Path, break_int8: Callable[..., None], answer: str, shape: tuple[int, ...], is_broken: bool
+) -> None:
+    break_int8("last", (2, 2), -2 if is_broken else 2)
+    ends = f"float{[1, *shape]}"
+    file = write(
+        tmp_path, f"({ends} x) => ({ends} y) {{ a = MatMul(x, first)  b = Tanh(a)  y = MatMul(b, last) }}", first=EYE, last=2 * EYE
+    )
+    sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
+    classes = None if answer == "embedding" else ("a", "b", "c")
+    evidence = add(file, unlabelled=sample, variants=BOTH, answer=answer, classes=classes).manifest.evidence["int8"]
+    assert not evidence.lack
+    assert (evidence.bound > 0.3) == is_broken
+
+
 def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
     assert engine.manifest.evidence["int8"].num_examples == 0

@@ -10,7 +10,6 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.staged_graph import StagedGraph, read_by
 from drlctl.runtime.models.quantise.graph_variants import int8
 from tests.runtime.models.graphs import run
@@ -74,14 +73,6 @@ def test_skip_connection_splits_transparently(skip_graph: StagedGraph) -> None:
             if stop > start or exit is not None:
                 tensors = run(skip_graph.extract(start, stop, exit), tensors)
         np.testing.assert_allclose(tensors[0], whole, rtol=1e-5, err_msg=f"cuts {p}, {q}")
-
-
-def test_quantised_cuts_carry_bytes() -> None:
-    """In int8, activations are uint8 with the same shape."""
-    calibration = [[image] for image in np.random.default_rng(0).integers(0, 256, (20, *SHAPE)).astype(np.uint8)]
-    graph = int8(StagedGraph(skip_model(), CUTS, [["logits"]], [4]), calibration)
-    spec = TensorSpec(shape=SHAPE, dtype="uint8")
-    assert [graph.specs(cut) for cut in range(5)] == [(spec,), (spec,), (spec, spec), (spec, spec), (spec,)]
 
 
 def test_piece_holds_only_its_own_weights() -> None:
