@@ -39,16 +39,17 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
 def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = ()) -> Bundle | None:
     """The policy of a release of these models, if the operator names none.  `removed`: names of models that the site gives up.
 
-    None if the site's present policy still fits; else the generalist.  Raises UnknownModel and InvalidRelease.
+    None if the site's present policy still fits; else the generalist.  Raises InvalidConfig, UnknownModel and InvalidRelease.
     """
     folder = ReleaseFolder(site)
     scenario = read_site_scenario(site)
+    for model_dir in model_dirs:
+        scenario.workload.allowance.check(load_manifest(model_dir))
     if not (number := folder.present()):
         return generalist_bundle(model_dirs[0], scenario) if model_dirs else None
     decided = folder.bundle(folder.read(number).release).manifest.cost_model
     for model_dir in model_dirs:
         manifest = load_manifest(model_dir)
-        scenario.workload.allowance.check(manifest)
         if manifest.model == decided.model and not decided.fits_version(manifest.version):
             return generalist_bundle(model_dir, scenario)
     return generalist_bundle(model_dirs[0], scenario) if model_dirs and decided.model in removed else None
