@@ -1,8 +1,9 @@
-"""A decision as text: the tiers that compute."""
+"""A decision as text: the tiers that compute, and what the device sends."""
 
 from __future__ import annotations
 
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 
 def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
@@ -10,3 +11,14 @@ def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
     p, q = decision.cuts
     bounds = (0, p, q, exit_ends[decision.exit])
     return "+".join(tier for tier, start, stop in zip(TIERS, bounds, bounds[1:], strict=False) if stop > start)
+
+
+def choice(decision: Decision, tiers: str) -> str:
+    """What the device sends, and where to: `webp1 to edge`, or `input to cloud` for the input as it is.
+
+    It is `device only` if the device sends nothing, and `inner cut` if it computes a part of the network.  `tiers`: see `placement`.
+    """
+    first = tiers.partition("+")[0]
+    if first != "device":
+        return f"{'input' if decision.codec == IDENTITY else decision.codec} to {first}"
+    return "device only" if tiers == first else "inner cut"

@@ -19,6 +19,7 @@ from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
+from drlctl.experiments.running.placement import choice
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.load import compare_by_load
 from drlctl.experiments.studies.policies.summary import (
@@ -195,9 +196,13 @@ def _candidate(decision: Decision | None) -> Decision | None:
 
 
 def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
-    counts = Counter((record.placement, record.decision.variant, record.decision.exit) for record in records if record.decision is not None)
+    counts = Counter(
+        (record.placement, choice(record.decision, record.placement), record.decision.variant, record.decision.exit)
+        for record in records
+        if record.decision is not None
+    )
     total = sum(counts.values())
     return tuple(
-        DecisionShare(placement=place, variant=variant, exit=exit, fraction=count / total)
-        for (place, variant, exit), count in counts.most_common()
+        DecisionShare(placement=place, choice=sent, variant=variant, exit=exit, fraction=count / total)
+        for (place, sent, variant, exit), count in counts.most_common()
     )

@@ -28,6 +28,8 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
     """The share of one kind of decision."""
 
     placement: str
+    choice: str
+    """What the device sends, and where to (experiments/running/placement.py)."""
     variant: str
     exit: int
     fraction: float

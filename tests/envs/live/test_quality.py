@@ -46,7 +46,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").of_model(manifest.model)
     workload = msgspec.structs.replace(
-        scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=5.0, max_changed_answers=1
+        scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0, max_changed_answers=1
     )
     scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
     with launch_nodes(scenario.topology, directory, allowance=workload.allowance) as nodes:

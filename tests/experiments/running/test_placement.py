@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.experiments.running.placement import placement
+from drlctl.experiments.running.placement import choice, placement
 from drlctl.runtime.messages import Decision
 
 CASES = (
@@ -29,3 +29,20 @@ def test_every_placement_has_a_place_in_reports() -> None:
     """Reports list all placements."""
     names = {placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,)) for p in range(5) for q in range(p, 5)}
     assert names == {"device", "device+edge", "edge", "device+edge+cloud", "device+cloud", "edge+cloud", "cloud"}
+
+
+@pytest.mark.parametrize(
+    ("cuts", "codec", "name"),
+    [
+        ((7, 7), "identity", "device only"),
+        ((2, 7), "int8", "inner cut"),
+        ((2, 2), "identity", "inner cut"),
+        ((0, 7), "identity", "input to edge"),
+        ((0, 4), "webp1", "webp1 to edge"),
+        ((0, 0), "webp1", "webp1 to cloud"),
+    ],
+)
+def test_choices_by_hand(cuts: tuple[int, int], codec: str, name: str) -> None:
+    """A choice says what the device sends, and where to."""
+    decision = Decision(model="m", variant="fp32", cuts=cuts, exit=0, codec=codec)
+    assert choice(decision, placement(decision, (7,))) == name
