@@ -72,8 +72,8 @@ def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     outcomes, training, taus, counts = list[Outcome](), 0.0, list[int](), list[float]()
     assert system.job is not None
     for number in range(NUM_REQUESTS):
-        if number == FEW:  # the running round keeps tau 1, the next one has the decided tau; rounds are slow on a busy host
-            system.job.wait(len(system.job.records) + 2, timeout_s=60.0)
+        if number >= FEW and all(record.tau == 1 for record in system.job.records):  # rounds are slow on a busy host
+            system.job.wait(len(system.job.records) + 1, timeout_s=60.0)
         counts.append(float(features["state"][STEPS_DONE]))
         features, _, terminated, truncated, info = env.step(np.array([0, 1]))
         assert not truncated, info.get("error")
