@@ -104,7 +104,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     rows = []
     for name, each in built.lossy_choices.items():
         bound = "not enough evidence" if each.lack else f"{each.bound:.1%} ({each.worst_class})"
-        rows.append((name, f"{each.saved_time:.0%}", f"{each.saved_traffic:.0%}", f"{each.num_changed} of {each.num_examples}", bound))
+        rows.append((name, f"{each.saved_time:z.0%}", f"{each.saved_traffic:.0%}", f"{each.num_changed} of {each.num_examples}", bound))
     print_table(("lossy choice", "time saved", "bytes saved", "changed", "bound"), rows, wide=wide, prose="bound")
     print_text()
     print_text(f"changed: answers with {KINDS[built.answer].change}")

@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.reading import TENSORS
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.deviation import Tensors, difference_of
-from drlctl.runtime.inference.early_exit import normalised_entropy
+from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.inference.thumbnails import block_means
@@ -52,14 +52,14 @@ TENSOR_CODECS = ("fp16", "int8")
 COPY_DISTANCE = 0.1
 """Inputs whose Euclidean distance is a smaller share of their length are copies, if their answers have the same classes."""
 DARK_LEVELS = 48
-"""Grey levels that are added to a picture before that, so that a sensor's noise in the dark does not count as a difference."""
+"""Grey levels that are added to a picture before it is compared, so that a sensor's noise in the dark is no difference."""
 SKETCH_SIDE = 16
 SKETCH_VALUES = 1024
 """Copies are found with thumbnails of this side, and with so many values of other inputs."""
 
 
 class _Example(NamedTuple):
-    """What decides whether an example counts."""
+    """An example's input and exact answer, in the form in which copies are found."""
 
     sketch: np.ndarray
     summary: np.ndarray
@@ -72,7 +72,7 @@ class _Trial(NamedTuple):
 
     is_changed: bool
     classes: frozenset[int]
-    """Those for which it counts."""
+    """The classes whose bounds include this result."""
     saved_time: float = 0.0
     saved_traffic: float = 0.0
 
@@ -112,7 +112,7 @@ def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors],
             bound=bound,
             worst_class=worst_class,
             lack=lack,
-            saved_time=float(np.median([trial.saved_time for trial in results])),
+            saved_time=float(np.mean([trial.saved_time for trial in results])),
             saved_traffic=float(np.median([trial.saved_traffic for trial in results])),
         )
     write_manifest(replace(manifest, lossy_choices=evidence), directory)
@@ -247,15 +247,16 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
     for choice in choices:
         try:
             cut, tensors, sent_share = _apply_codec(engine, choice, inputs, examples.sent(index)[0].nbytes)
-            exit, outputs = _run_to_exit(engine, choice, cut, tensors)
-            found = kind.summarise(outputs)
+            early = range(choice.exit) if choice.early_exit else ()
+            answer = run_segment(engine, choice.variant, cut, manifest.end(choice), choice.exit, early, tensors)
+            found = kind.summarise(answer.tensors)
         except InvalidInput:
             trials.append(_Trial(True, classes))
             continue
         score = kind.compare(found, expected)
         if manifest.answer == TENSORS:  # a summary has only some of the values
-            score = min(score, 1 - difference_of(outputs, exact).relative)
-        time_s = manifest.reference_s(choice.variant, 0, manifest.exit_ends[exit], exit)
+            score = min(score, 1 - difference_of(answer.tensors, exact).relative)
+        time_s = manifest.reference_s(choice.variant, 0, cut, None) + answer.reference_s
         counts_for = classes or _find_classes(manifest, found)
         trials.append(_Trial(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
     return trials
@@ -273,14 +274,3 @@ def _apply_codec(engine: Engine, choice: Decision, tensors: Tensors, file_bytes:
         tensors = engine.run(choice.variant, cut, cut + 1, None, unpack(payload).tensors)
         payload = pack(tensors, choice.codec)
     return last, unpack(payload).tensors, num_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in tensors))
-
-
-def _run_to_exit(engine: Engine, choice: Decision, cut: int, tensors: Tensors) -> tuple[int, Tensors]:
-    """The exit that answers, and its outputs."""
-    manifest = engine.manifest
-    if choice.early_exit:
-        for exit, threshold in enumerate(manifest.variants[choice.variant].exit_thresholds):
-            outputs = engine.run(choice.variant, cut, manifest.exit_ends[exit], exit, tensors)
-            if normalised_entropy(manifest.reading.logits(outputs[0].reshape(-1))) < threshold:
-                return exit, outputs
-    return choice.exit, engine.run(choice.variant, cut, manifest.end(choice), choice.exit, tensors)

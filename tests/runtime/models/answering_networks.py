@@ -56,9 +56,13 @@ class Detector(Backbone):
 class Embedder(Backbone):
     """A network whose answer is a vector for each picture."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.last = nn.Conv2d(16, 16, 1)
+
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, H, W] -> [N, 16]"""
-        return self.features(image).mean((2, 3))
+        return self.last(self.features(image)).mean((2, 3))
 
 
 def unlabelled_pictures(folder: Path, num_pictures: int = 24) -> ModelOptions:

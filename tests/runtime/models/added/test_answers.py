@@ -11,6 +11,7 @@ import pytest
 from drlctl.runtime.artifacts.examples import load_examples, load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import MAX_VALUES
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -39,10 +40,11 @@ def options(tmp_path: Path) -> ModelOptions:
         ("Embedder", Settings(), "class", (), np.int64),
     ],
 )
+@pytest.mark.usefixtures("_small_layers_gain_time")
 def test_answers_of_every_kind_have_a_quality(
     factory: str, settings: Settings, kind: str, shape: tuple[int, ...], dtype: type, options: ModelOptions, tmp_path: Path
 ) -> None:
-    """The fp32 network agrees with the untouched one, int8 is tested, and the references are small."""
+    """The fp32 network agrees with the untouched one, int8 mostly, and the references are small."""
     spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
     directory = build_spec(spec, tmp_path)
     manifest, labels = load_manifest(directory), load_examples(directory, "test").labels
@@ -50,7 +52,9 @@ def test_answers_of_every_kind_have_a_quality(
     assert (labels.shape[2 if kind == "boxes" else 1 :], labels.dtype) == (shape, dtype)
     whole, quantised = (manifest.variants[name] for name in ("fp32", "int8"))
     assert whole.accuracy["test"] == (1.0,)
-    assert manifest.evidence["int8"].bound > 0.05, "so few pictures prove little"
+    engine, inputs = Engine(directory), load_examples(directory, "test").inputs(0)
+    exact, rounded = (engine.run(name, 0, manifest.num_stages, 0, inputs)[0] for name in ("fp32", "int8"))
+    assert 0 < np.linalg.norm(rounded - exact) < 0.4 * np.linalg.norm(exact)
     assert load_sample_results(directory, "test", "int8").correct.mean() == quantised.accuracy["test"][0]
 
 

@@ -216,6 +216,15 @@ def test_small_values_count_in_an_output_of_unknown_meaning(
     assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
 
 
+def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_it(tmp_path: Path) -> None:
+    body = "a = MatMul(x, first)  b = Tanh(a)  early = MatMul(b, wrong)  c = MatMul(b, second)  d = Tanh(c)  y = MatMul(d, last)"
+    file = write(tmp_path, f"(float[1,3] x) => (float[1,3] early, float[1,3] y) {{ {body} }}", first=EYE, wrong=-EYE, second=EYE, last=EYE)
+    sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((150, 3), np.float32))
+    evidence = add(file, unlabelled=sample, has_exits=True, answer="class").manifest.evidence
+    assert evidence["exit 0"].num_changed == evidence["exit 0"].num_examples > 0
+    assert evidence["exits 0-1"].num_changed == 0
+
+
 def test_a_variant_that_gives_nan_is_left_out(tmp_path: Path, break_int8: Callable[..., None]) -> None:
     break_int8("bias", 0, np.nan)
     manifest = add_classifier(tmp_path, [draw(0)]).manifest
