@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 
 MAX_SENDS = 2
 """A request is sent again if the connection breaks, but only once, because the request may be what ends the device."""
+SILENCE_S = 120.0
+"""If requests have failed for this time without any answer, a new connection replaces this one. A proxy may have dropped it."""
 FIND_EVERY_S = 0.25
 """Time between two looks for a new address of the device, while there is no connection."""
 
@@ -183,6 +185,7 @@ class Multiplexer:
         self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
         for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
             del self._sent[request.submit.request_id]
+            self._dealer.look(SILENCE_S, now_s)
             request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.deadline_s + LATE_S:g} s"))
 
     def _follow_address(self, now_s: float) -> None:

@@ -55,12 +55,12 @@ UNACKNOWLEDGED_MS = 30_000
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
 """Time between libzmq's heartbeats, and the time without an answer after which the connection is closed. A dealer then reconnects.
 
-They keep the entries of routers and firewalls alive, and are rare, because each one wakes the radio of an idle device."""
+Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers one on a broken connection whose queue
+is full (its issue 4364). Other dealers notice silence with `Dealer.look`."""
+KEEPALIVE_S = 75
+"""Silence after which the system probes a connection, and closes it if the other host is gone. An idle device reports more often."""
 PART_BYTES = 1024 * 1024
-"""Frames of this size or more are sent in parts of this size. A shorter part, possibly empty, ends the frame.
-
-libzmq counts only complete parts as signs of life, so a frame that takes longer than HEARTBEAT_TIMEOUT_MS would never arrive.
-In parts of this size it arrives on links of 0.1 Mbit/s or more."""
+"""Frames of this size or more are sent in parts of this size. A shorter part, possibly empty, ends the frame."""
 CURVE_BYTES = 33
 """Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them. Source: RFC 26 of ZeroMQ, MESSAGE."""
 OVERHEAD_BYTES = CURVE_BYTES + 9
@@ -198,11 +198,11 @@ class Context:
             log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
         return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
 
-    def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None) -> Dealer:
+    def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None, has_heartbeats: bool = False) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
         For `tcp://KEY@HOST:PORT` that must be the holder of the key. This process then uses its own key, by default that in `keys_dir()`.
-        `own` replaces that key, and then no keyring is needed.
+        `own` replaces that key, and then no keyring is needed. `has_heartbeats`: see HEARTBEAT_MS.
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
         """
         key = split_address(address)[1]
@@ -212,7 +212,7 @@ class Context:
                 f" or connect without encryption with --insecure"
             )
         keyring = (self.keyring or Keyring(keys_dir())) if key and own is None else None
-        return Dealer(self._context, address, keyring, is_watched, own)
+        return Dealer(self._context, address, keyring, is_watched, own, has_heartbeats)
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -343,6 +343,7 @@ class Dealer:
         keyring: Keyring | None = None,
         is_watched: bool = False,
         own: OwnKey | None = None,
+        has_heartbeats: bool = False,
     ) -> None:
         place, key = split_address(address)
         self._keyring = keyring
@@ -350,6 +351,9 @@ class Dealer:
         self._key = curve_key(key) if own is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
+        if has_heartbeats:
+            self._socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
+            self._socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
         is_ipv6 = place.startswith("tcp://") and needs_ipv6(host_of(place))
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
@@ -564,8 +568,8 @@ def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[by
     sock.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     sock.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
     sock.setsockopt(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
-    sock.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-    sock.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
+    sock.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_S)
     sock.copy_threshold = COPY_BELOW_BYTES
     return sock
 

@@ -46,7 +46,7 @@ class Follower:
         with contextlib.ExitStack() as stack:
             context = stack.enter_context(Context(str(folder / "keys")))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
-            self._dealer = stack.enter_context(contextlib.closing(context.dealer(machine.controller, is_watched=True)))
+            self._dealer = stack.enter_context(contextlib.closing(context.dealer(machine.controller, is_watched=True, has_heartbeats=True)))
             self._resources = stack.pop_all()
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._thread.start()

@@ -67,12 +67,16 @@ class Forwarder:
 
 
 @contextlib.contextmanager
-def forwarded(context: Context, bytes_per_s: float = 0.0) -> Iterator[tuple[Router, Forwarder, Dealer]]:
+def forwarded(context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool = False) -> Iterator[tuple[Router, Forwarder, Dealer]]:
     """A router, and a dealer that is connected to it through a proxy."""
     with contextlib.ExitStack() as stack:
         router = stack.enter_context(contextlib.closing(context.router()))
         forwarder = stack.enter_context(contextlib.closing(Forwarder(router.address, bytes_per_s)))
-        yield router, forwarder, stack.enter_context(contextlib.closing(context.dealer(forwarder.address, is_watched=True)))
+        yield (
+            router,
+            forwarder,
+            stack.enter_context(contextlib.closing(context.dealer(forwarder.address, is_watched=True, has_heartbeats=has_heartbeats))),
+        )
 
 
 def delivered(dealer: Dealer, router: Router, frames: list[bytes]) -> tuple[bytes, list[bytes]]:
@@ -95,7 +99,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("impatient")
 def test_a_forgotten_connection_is_replaced(context: Context) -> None:
     """If a network drops a connection silently, a new one replaces it."""
-    with forwarded(context) as (router, forwarder, dealer):
+    with forwarded(context, has_heartbeats=True) as (router, forwarder, dealer):
         delivered(dealer, router, [b"before"])
         forwarder.forget()
         wait_until(lambda: forwarder.num_connections > 1, "a second connection")

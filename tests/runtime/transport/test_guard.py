@@ -15,8 +15,9 @@ import pytest
 
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import allow, make_keys
-from drlctl.runtime.transport import guard
+from drlctl.runtime.transport import guard, sockets
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, port_of
+from drlctl.runtime.transport.tcp import traffic
 from tests.runtime.live_helpers import wait_until
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -91,6 +92,21 @@ def test_a_message_of_many_frames_closes_its_connection(context: Context) -> Non
 
 
 @pytest.mark.slow
+def test_a_reset_connection_with_a_full_queue_does_not_end_the_process(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """libzmq would abort at its next heartbeat.  Those of a dealer tell that this time has passed."""
+    monkeypatch.setattr(sockets, "HEARTBEAT_MS", 20)
+    with contextlib.closing(context.router(max_unread=16)) as router:
+        with stranger(router.address) as hasty:
+            hasty.sendall(b"\x00\x01x" * 100)
+            assert Poller([router]).wait(20.0)
+            hasty.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with contextlib.closing(context.dealer(router.address, is_watched=True, has_heartbeats=True)) as dealer:
+            wait_until(lambda: dealer.next_change() == "opened", "a connection")
+            before = traffic(dealer.monitor.fd).received_bytes
+            wait_until(lambda: traffic(dealer.monitor.fd).received_bytes > before + 30, "answers to some heartbeats")
+        assert router.recv() is not None
+
+
 def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that asks keeps its connection, whatever number of others connect."""
     monkeypatch.setattr(guard, "_free_files", lambda: 5)
