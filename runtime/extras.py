@@ -15,7 +15,6 @@ EXTRAS = {
     "report": ("matplotlib",),
     "otel": ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http"),
     "tensorboard": ("tensorboard",),
-    "tune": ("optuna",),
     "ray": ("ray",),
     "pettingzoo": ("pettingzoo",),
     "video": ("av",),

@@ -57,6 +57,16 @@ def test_train_sb3(tmp_path: Path) -> None:
     assert run_example("own_agent", agent).startswith("300 requests, mean cost ")
 
 
+def test_search_settings(tmp_path: Path) -> None:
+    """A trial leaves a bundle, and the script prints the command that repeats it."""
+    pytest.importorskip("optuna", reason="needs the extra `ci`")
+    scenario = tmp_path / "short.toml"
+    scenario.write_text('extends = "calm"\nname = "short"\nworkload.num_requests = 10\ntraining.num_envs = 4\n', encoding="utf-8")
+    printed = run_example("search_settings", str(scenario), "--trials", "1", "--timesteps", "96", "--out", str(tmp_path))
+    assert f"drlctl train {scenario} --set training.settings.learning_rate=" in printed
+    assert (tmp_path / "trial-0" / "bundle").is_dir()
+
+
 def test_own_heuristic() -> None:
     """Greedy is clearly cheaper than a rule that minimises energy only.  The how-to page shows the same class."""
     line = run_example("own_heuristic").splitlines()[-1]

@@ -24,9 +24,6 @@ if TYPE_CHECKING:
     from drlctl.workflows.training.measured_site import MeasuredSite
     from drlctl.workflows.training.policy_training import Trained, Training
 
-NUM_SHOWN = 5
-"""Trials in the table of a search."""
-
 
 def command(
     scenario: ScenarioOrSiteArgument = "",
@@ -40,22 +37,12 @@ def command(
     settings: SetOption = None,
     seed: SeedOption = 0,
     seeds: Annotated[int, typer.Option("--seeds", min=1, help="Train this many policies, with the seeds from --seed on.")] = 1,
-    trials: Annotated[
-        int | None,
-        typer.Option(
-            min=1, help="Search the algorithm's settings with Optuna, in this many trainings; needs the extra `tune` [default: no search]."
-        ),
-    ] = None,
-    storage: Annotated[
-        str, typer.Option(help="With --trials: address of Optuna's storage. A search that exists there goes on [default: in OUT/study.db].")
-    ] = "",
     out: Annotated[
-        Path | None,
+        Path,
         typer.Option(
             help="Folder for the bundle, the learning curve and the checkpoint. If it has a result, the next free one: OUT-2, ..."
-            " [default: runs/train; with --trials runs/tune]."
         ),
-    ] = None,
+    ] = Path("runs/train"),
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue the training in --out from its last checkpoint; give the same options as before.")
     ] = False,
@@ -72,19 +59,11 @@ def command(
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
     With --site, nothing is measured, and no scenario is needed.  `drlctl release --bundle` then rolls the policy out.
-
-    With --trials, the other settings are searched, beginning with their defaults.  Run the same command again for more trials.
     """
     from drlctl.agents.training.configs import config_of
     from drlctl.envs.scenario import load_scenario, with_settings
     from drlctl.runtime.extras import require
 
-    if trials and (seeds > 1 or resume or overwrite):
-        raise typer.BadParameter(
-            "a search has one seed and goes on by itself; leave out --seeds, --resume and --overwrite", param_hint="--trials"
-        )
-    if storage and not trials:
-        raise typer.BadParameter("it has an effect only with --trials; leave it out", param_hint="--storage")
     if site and (model or profile or resume):
         raise typer.BadParameter(
             "it uses the model in use and the latest requests; leave out --model, --profile and --resume", param_hint="--site"
@@ -94,14 +73,14 @@ def command(
         with_settings(found.pair.scenario, settings) if found is not None else load_scenario(scenario or "congested", settings=settings)
     )
     config = config_of(algo, chosen.training.settings)
-    require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray, "tune": trials}.items() if wanted))
+    require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
     from drlctl.serving.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.training.policy_training import Training
 
-    folder = (out or Path("runs/tune")) if trials else _folder(out or Path("runs/train"), resume=resume, overwrite=overwrite)
+    folder = _folder(out, resume=resume, overwrite=overwrite)
     chosen, fitting = (chosen, found.pair.profile) if found is not None else ensure_pair(chosen, model, profile)
     decisions = general_cost_model(found.reference, chosen).decisions if found is not None else None
     note(*training_notice(chosen))
@@ -117,11 +96,8 @@ def command(
     )
     place = f"--site {scenario}".strip() if site else scenario or "congested"
     source = place + as_options(settings)
-    if trials:
-        _search(training, trials, storage, folder, ray, source, as_json=as_json)
-    else:
-        release = f"release --site {scenario}" if scenario else "release"
-        _train(training, seeds, folder, ray, source, release if site else "", as_json=as_json)
+    release = f"release --site {scenario}" if scenario else "release"
+    _train(training, seeds, folder, ray, source, release if site else "", as_json=as_json)
 
 
 def _measured(folder: str) -> MeasuredSite:
@@ -154,27 +130,6 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     if free != out:
         note(f"{out} has an earlier result, so this one goes to {free}")
     return free
-
-
-def _search(training: Training, num_trials: int, storage: str, out: Path, ray: str, source: str, *, as_json: bool) -> None:
-    """Run trials, and print the best.  `source` is the scenario with its settings, for the next command."""
-    from drlctl.experiments.output.terminal import print_grid
-    from drlctl.workflows.training.tuning import open_study, settings_of, trials_table, tune
-
-    out.mkdir(parents=True, exist_ok=True)
-    name = f"{training.scenario.name}-{training.scenario.model}-{training.algo}"
-    address = storage or f"sqlite:///{out}/study.db"
-    study = open_study(address, name, training.seed)
-    note(f"study {name} in {address}, which has {len(study.trials)} trials")
-    with ProgressLine() as progress:
-        found = tune(study, training, num_trials, out / name, fixed=list(training.scenario.training.settings), ray=ray, progress=progress)
-    best = settings_of(found[0])
-    if as_json:
-        print_json({"storage": address, "study": name, "cost": found[0].value, "settings": best, "trials": len(found)})
-        return
-    print_text(f"mean cost per request in the simulator, the best {min(NUM_SHOWN, len(found))} of {len(found)} trials")
-    print_grid(trials_table(found[:NUM_SHOWN]))
-    print_text(f"next: drlctl train {source}{as_options(best)} --algo {training.algo} --seeds 5 --seed {training.seed + 1}")
 
 
 def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, release: str, *, as_json: bool) -> None:

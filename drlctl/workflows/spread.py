@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import queue
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -60,9 +60,8 @@ class News(NamedTuple):
 
 def spread(
     function: Function[Result],
-    parts: Iterable[Part],
+    parts: Sequence[Part],
     *,
-    num_parts: int | None = None,
     ray: str = "",
     progress: Progress = silent,
 ) -> Iterator[tuple[Part, Result]]:
@@ -70,15 +69,11 @@ def spread(
 
     `ray`: address of a Ray cluster, `auto` for the one that this host belongs to; empty for this host alone.  The part's function and
     argument must then be importable on all its hosts.  This host alone runs one process for each processor.
-    `parts` are taken from the iterable only when there is a worker for them, so they may depend on earlier results.
-    `num_parts`: their number, of which `progress` gets the share that is done; needed if `parts` has no length.
 
     Raises what the function raises; InvalidInput if no cluster answers at the address, SystemFailure if a part loses worker after worker.
     """
-    if num_parts is None:
-        num_parts = len(parts) if isinstance(parts, Sized) else 1
-    shares = _Shares(progress, num_parts)
-    processes = min(int(usable_processors()), num_parts)
+    shares = _Shares(progress, len(parts))
+    processes = min(int(usable_processors()), len(parts))
     if not ray and processes <= 1:
         for index, part in enumerate(parts):
             yield part, function(part, shares.of(index, part))
@@ -123,7 +118,7 @@ class _Workers(NamedTuple, Generic[Result]):
     """A queue of News."""
 
 
-def _run(workers: _Workers[Result], parts: Iterable[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
+def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
     waiting = enumerate(parts)
     known: dict[int, tuple[Part, Progress]] = {}
     losses: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""Tests of trainings with several seeds, their folders, settings, and the search for settings."""
+"""Tests of trainings with several seeds, their folders and settings."""
 
 from __future__ import annotations
 
@@ -58,40 +58,3 @@ def test_settings_are_checked() -> None:
     }.items():
         with pytest.raises(InvalidConfig, match=message):
             _config("ppo", change)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("default")
-def test_a_study_goes_on_where_it_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first trial has the given settings, fixed ones stay, and later trials are added to the same study."""
-    pytest.importorskip("optuna", reason="needs the extra `tune`, which .ci/run installs")
-    from drlctl.workflows.training.tuning import open_study, trials_table, tune
-
-    monkeypatch.setattr("drlctl.workflows.spread.usable_processors", lambda: 1.0)
-    storage = f"sqlite:///{tmp_path}/study.db"
-    for num_trials in (1, 2):
-        study = open_study(storage, "test", seed=0)
-        found = tune(study, _training(), 1, tmp_path, fixed=["gamma", "n_steps", "n_epochs"], ray="", progress=silent)
-        assert len(found) == num_trials
-    assert [trial.value for trial in found] == sorted(trial.value or 0.0 for trial in found)
-    first = min(found, key=lambda trial: trial.number)
-    assert first.params["learning_rate"] == PPOConfig().learning_rate
-    assert "gamma" not in first.params
-    assert len(trials_table(found).rows) == 2
-    with pytest.raises(InvalidInput, match="storage"):
-        open_study("nothing://here", "test", seed=0)
-
-
-def test_trials_with_other_settings_are_printed_and_can_be_repeated() -> None:
-    """The table has a gap for a setting that a trial lacks, and `--set` accepts the settings of a trial."""
-    optuna = pytest.importorskip("optuna", reason="needs the extra `tune`, which .ci/run installs")
-    from drlctl.workflows.training.tuning import search_space, settings_of, trials_table
-
-    space = search_space("dqn", ())
-    trials = [
-        optuna.trial.create_trial(params=params, distributions={name: space[name] for name in params}, value=1.0)
-        for params in ({"target_update_interval": 16000, "gamma": 0.9}, {"gamma": 0.95})
-    ]
-    assert trials_table(trials).rows[1][2:] == ("-", "0.95")
-    settings = load_scenario("calm", settings=settings_of(trials[0])).training.settings
-    assert config_of("dqn", settings) == DQNConfig(target_update_interval=16000, gamma=0.9)
