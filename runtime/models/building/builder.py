@@ -192,12 +192,19 @@ def _add_lossy(
         parts = parse_variant(name)
         try:
             staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
-            variants.add_lossy(name, VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)]))
+            converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)])
+            if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
+                raise InvalidModel("no layer gains time from integers")
+            variants.add_lossy(name, converted)
         except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
             if not spec.is_untouched:
                 raise
             variants.remove(name)
             variants.notes.append(f"no {name} variant, because {_reason(exc)}")
+
+
+def _has_same_operations(first: StagedGraph, second: StagedGraph) -> bool:
+    return first.model.graph.node == second.model.graph.node and first.model.graph.initializer == second.model.graph.initializer
 
 
 def _with_kept_variants(

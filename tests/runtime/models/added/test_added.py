@@ -85,6 +85,7 @@ def options(pictures: Path, **changes: object) -> ModelOptions:
     return ModelOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
 
 
+@pytest.mark.usefixtures("_small_layers_gain_time")
 def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str, tmp_path: Path) -> None:
     """Nothing is trained, pictures are prepared as specified, and both variants are right."""
     spec = add_spec(FACTORY, options(pictures, weights=weights))
@@ -136,6 +137,7 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
 
 
 @pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
+@pytest.mark.usefixtures("_small_layers_gain_time")
 def test_onnx_files_of_other_tools(changes: dict[str, object], pictures: Path, tmp_path: Path) -> None:
     """They are cut, quantised and right, and their outputs stay probabilities."""
     onnx.save(colours_graph(**changes), tmp_path / "colours.onnx")

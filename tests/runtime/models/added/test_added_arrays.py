@@ -204,6 +204,7 @@ class Motion(nn.Module):
         return answer
 
 
+@pytest.mark.usefixtures("_small_layers_gain_time")
 def test_sensor_windows_are_quantised(tmp_path: Path) -> None:
     """A single array needs no name, and calibrates int8."""
     rng = np.random.default_rng(0)

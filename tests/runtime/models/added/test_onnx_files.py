@@ -66,6 +66,7 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["-1,3,-1,-1", "N,3,H,W"])
+@pytest.mark.usefixtures("_small_layers_gain_time")
 def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     """A model for pictures also takes floats, in every shape that the file allows.  Paddle writes -1 for variable lengths."""
     file = convolutions(tmp_path, shape)

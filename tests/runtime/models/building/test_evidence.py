@@ -20,6 +20,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.building import measure
 from drlctl.runtime.models.building.evidence import bound_share
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
 from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.modelling.building import report
@@ -159,7 +160,7 @@ def test_noise_in_the_dark_makes_no_new_example(tmp_path: Path) -> None:
 def test_each_kind_of_answer_has_evidence_that_can_fail(
     tmp_path: Path, break_int8: Callable[..., None], answer: str, shape: tuple[int, ...], is_broken: bool
 ) -> None:
-    break_int8("last", (2, 2), -2 if is_broken else 2)
+    break_int8("last", (2, 2), -2 if is_broken else 2.0001)
     ends = f"float{[1, *shape]}"
     file = write(
         tmp_path, f"({ends} x) => ({ends} y) {{ a = MatMul(x, first)  b = Tanh(a)  y = MatMul(b, last) }}", first=EYE, last=2 * EYE
@@ -184,7 +185,7 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
 
 
 @pytest.mark.parametrize(
-    ("fault", "is_trusted"), [(("bias", 4, 0), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
+    ("fault", "is_trusted"), [(("bias", 4, 0.0001), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
 )
 def test_a_detector_may_neither_lose_objects_nor_invent_them(
     tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
@@ -223,6 +224,13 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
     evidence = add(file, unlabelled=sample, has_exits=True, answer="class").manifest.evidence
     assert evidence["exit 0"].num_changed == evidence["exit 0"].num_examples > 0
     assert evidence["exits 0-1"].num_changed == 0
+
+
+def test_int8_without_a_quantised_layer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layer_choice, "MIN_FLOPS", 1e9)
+    manifest = add_classifier(tmp_path, [draw(seed) for seed in range(12)]).manifest
+    assert list(manifest.variants) == ["fp32"]
+    assert "no int8 variant, because no layer gains time from integers" in manifest.notes
 
 
 def test_a_variant_that_gives_nan_is_left_out(tmp_path: Path, break_int8: Callable[..., None]) -> None:
