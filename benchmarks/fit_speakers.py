@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import compileall
-import json
 import os
 import shutil
 import subprocess
@@ -108,17 +107,22 @@ def measure(run: Callable[[Start], None], result: Path, work: Path) -> Cost:
 
 def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
     model = f"listener-{seed}"
-    node = (*DRLCTL, "node", "--set", f"model={model}", "--state-dir", "state")
-    addresses = [f"tcp://127.0.0.1:{7000 + number}" for number in range(len(speakers) + 1)]
-    nodes = [start(*node, "--tier", "edge", "--listen", addresses[0])]
-    for folder, address in zip(speakers, addresses[1:], strict=True):
-        own = ("--name", folder.name, "--data", f"{model}={folder}", "--allow-network", FACTORY, "--train-on", "cpu:1")
-        nodes.append(start(*node, "--tier", "device", "--listen", address, "--upstream", addresses[0], *own))
-    for process in nodes:
+    site = ("--site", f"site-{seed}")
+
+    def await_line(process: subprocess.Popen[bytes], text: bytes) -> None:
         assert process.stdout is not None
-        assert json.loads(process.stdout.readline() or "{}").get("ready"), "a node has not started; see the log"
-    options = ("--model", model, "--rounds", rounds, "--seed", seed, "--name", model, "--no-build")  # Flower builds no model either
-    print(finish(start(*DRLCTL, "fit", *options, *(f"--address={address}" for address in addresses))))
+        assert any(text in line for line in process.stdout), "a machine has not started; see the log"
+
+    await_line(start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7000"), b"drlctl join")
+    token = finish(start(*DRLCTL, "token", "new", "device", "--uses", len(speakers), *site)).split()[2]
+    devices = []
+    for number, folder in enumerate(speakers):
+        own = ("--name", folder.name, "--data", f"{model}={folder}", "--allow-network", FACTORY, "--train-on", "cpu:1")
+        ports = ("--listen", f"tcp://127.0.0.1:{7100 + number}", "--http", f"127.0.0.1:{8100 + number}")
+        devices.append(start("env", f"DRLCTL_MACHINE={folder.name}-{seed}", *DRLCTL, "join", token, *own, *ports))
+    for device in devices:
+        await_line(device, b"ready")
+    print(finish(start(*DRLCTL, "fit", *site, "--rounds", rounds, "--seed", seed, "--name", model, "--no-build")))  # nor does Flower build
 
 
 def with_flower(python: Path, speakers: list[Path], rounds: int, seed: int, start: Start) -> None:

@@ -16,19 +16,17 @@ from drlctl.commands.fit_options import (
     TauOption,
     as_settings,
     load_job_scenario,
-    load_own_data_scenario,
+    load_site_job,
     model_defaults,
     model_settings,
     refuse_between,
 )
 from drlctl.commands.options import (
-    InsecureOption,
     JsonOption,
     NameOption,
     OutOption,
     SetOption,
     SiteOption,
-    StateOption,
     WideOption,
     read_classes,
 )
@@ -47,7 +45,7 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file [default: calm; with --model, local].",
+            help="A shipped scenario, or the path of a .toml file [default: this host's site; without one, calm].",
             show_default=False,
             autocompletion=complete_scenario,
         ),
@@ -63,11 +61,6 @@ def command(
     classes: Annotated[
         Path | None, typer.Option(help="Text file with the names of the job's classes, one per line [default: those of the model].")
     ] = None,
-    address: Annotated[
-        list[str] | None,
-        typer.Option(help="Address of a running node: each device with data, their edge, and a cloud if it is the server [default: none]."),
-    ] = None,
-    insecure: InsecureOption = False,
     site: SiteOption = None,
     client: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Device of the site that takes part; may be repeated [default: all].")
@@ -75,7 +68,7 @@ def command(
     data: Annotated[
         str,
         typer.Option(
-            help="On running nodes, the name that they have for their data [default: that of the model]. Else the data to divide: digits,"
+            help="On a site, the name that its devices have for their data [default: that of the model]. Else the data to divide: digits,"
             " a folder, sensors:ARCHIVE, or for --model a .npz file [default: the scenario's]."
         ),
     ] = "",
@@ -104,8 +97,6 @@ def command(
     ] = False,
     trial: Annotated[bool, typer.Option("--trial/--no-trial", help="With --release: try it on a quarter of the requests first.")] = True,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
-    running: Annotated[bool, typer.Option("--running", help="Train on the system that `drlctl up` runs, beside its requests.")] = False,
-    state: StateOption = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
     wide: WideOption = False,
@@ -113,8 +104,8 @@ def command(
 ) -> None:
     """Train a neural network on the data of the nodes.
 
-    With --model, your model is trained on the devices of this host's site, or on the nodes at --address, while they serve.  Each device
-    trains on all of its own data, and measures the accuracy on a part that it holds back.  No example leaves it.
+    On the first machine of a site, or beside `drlctl up`, the devices train its model while they serve.  The site's [fit] has the settings.
+    Each device trains on all of its own data, and measures the accuracy on a part that it holds back.  No example leaves it.
 
     With a scenario or --clients, the command starts a cloud, edges and devices on this host, which divide one data set.  It counts the
     bytes that cross the scenario's links.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
@@ -125,45 +116,44 @@ def command(
     """
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.serving.site.folder import site_dir
+    from drlctl.serving.site.members import has_members
     from drlctl.serving.site.releases import site_key
     from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
     refuse_between(given, settings or ())
-    if release and (running or not build or not (model or resume)):
-        raise typer.BadParameter("it needs --model or --resume, and neither --running nor --no-build", param_hint="--release")
+    if release and not build:
+        raise typer.BadParameter("it needs a new version; leave out --no-build", param_hint="--release")
+    site = site or site_dir()
     if release:
-        site_key(site or site_dir())  # fails before the training
-    is_own = not ON_MACHINES.isdisjoint(given) or bool(model and not (scenario or clients or running))
+        site_key(site)  # fails before the training
+    is_on_site = not (scenario or clients) and bool(model or ON_MACHINES & given or has_members(site))
     names = read_classes(classes) if classes is not None else ()
     options = [
-        *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_own else data, seed=seed),
+        *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_on_site else data, seed=seed),
         *model_settings(model=model, head=head, classes=names, epochs=epochs, optimiser=optimiser, learning_rate=learning_rate),
         *(settings or ()),
     ]
-    if model and not scenario:
-        options = [*model_defaults(options), *options]
-    scenario = scenario or ("local" if model else "calm")
     on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
     start: Callable[..., FitRun]
     if resume is not None:
         start = partial(fitting.resume, resume, on_clients=on_clients)
-    elif is_own:
-        chosen = load_own_data_scenario(scenario, options, data)
-        if address:
-            found = machines.at_addresses(address, insecure=insecure)
-        else:
-            found = machines.of_site(site or site_dir(), client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
+    elif is_on_site:
+        machines.check_site(site)
+        chosen = load_site_job(site, options, data)
+        found = machines.of_site(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
         start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)
     else:
-        chosen = load_job_scenario(scenario, options)
-        here = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
-        start = (lambda progress, on_unfinished: fitting.fit_on_running(chosen.fit, state, progress)) if running else here
+        if model and not scenario:
+            scenario = "local"
+            options = [*model_defaults(options), *options]
+        chosen = load_job_scenario(scenario or "calm", options)
+        start = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release and trained is None:
         raise typer.BadParameter("this run has trained no model", param_hint="--release")
     if release and trained is not None:
-        _release(site or site_dir(), *trained, trial=trial)
+        _release(site, *trained, trial=trial)
 
 
 def _release(site: Path, version: TrainedVersion, built: NewVersion, *, trial: bool) -> None:
@@ -205,9 +195,6 @@ def run_and_show(
                 show(ended_early, fit_report(ended_early, {}), wide=wide, as_json=as_json)
             note(how_to_go_on(ended_early))
         raise
-    if not run.folder:
-        show(run, fit_report(run, {}), wide=wide, as_json=as_json)
-        return None
     folder = RunFolder(Path(run.folder))
     try:
         with ProgressLine() as progress:

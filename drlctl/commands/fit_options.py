@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -51,12 +52,10 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 }
 """Key -> the setting that it needs, and whether a job has it."""
 
-NOT_WHERE_IT_RUNS = frozenset({"clients", "out", "name"})
-"""Options that the running system has settled already."""
 AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
 """Options that a finished run takes too."""
-ON_MACHINES = frozenset({"address", "site", "client"})
-"""Options that choose running nodes with their own data."""
+ON_MACHINES = frozenset({"site", "client"})
+"""Options that choose the devices of a site."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
 """Keys that differ between the jobs of `drlctl study fit`."""
 
@@ -103,13 +102,19 @@ def model_defaults(settings: Sequence[str]) -> list[str]:
     return [f"fit.local.optimiser={optimiser}", f"fit.local.learning_rate={rate}", f"fit.local.epochs={int(counts_epochs)}"]
 
 
-def load_own_data_scenario(name_or_path: str, settings: Sequence[str], data: str) -> Scenario:
-    """The scenario of a job on the data that clients have under the name `data`, or else under that of the model."""
+def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
+    """The scenario of a job on a site: the defaults for a model, then the site's [fit], then `settings`.
+
+    `data`: the devices' name for their data.  By default it is the site's `fit.data.source`, or else the name of the model.
+    """
     from msgspec.structs import replace
 
+    from drlctl.workflows.generalist import read_site_scenario
+
     settled = keys_below(settings, ("topology", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.source"))
-    refuse_beside("--model", "the running nodes have their own places and data", settled)
-    scenario = load_job_scenario(name_or_path, [f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *settings, "fit.data.partition=own"])
+    refuse_beside("--set", "the machines of a site have their own places and data", settled)
+    first = [f"fit.model={read_site_scenario(site).model}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *model_defaults(settings)]
+    scenario = load_job_scenario("local", [*first, *settings, "fit.data.partition=own"])
     named = replace(scenario.fit.data, source=data or scenario.fit.model)  # as a setting, it would become a path if this host has one
     return replace(scenario, fit=replace(scenario.fit, data=named))
 
@@ -176,24 +181,12 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
         refuse_beside(
             "--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB})
         )
-    if "running" in given:
-        settled = [*_spelt(NOT_WHERE_IT_RUNS.intersection(given)), *keys_below(settings, ("topology", "fit.data.num_clients"))]
-        settled += _spelt(ON_MACHINES.intersection(given))
-        refuse_beside("--running", "the running system has one client, and no run folder is written", settled)
-    elif "state" in given:
-        raise typer.BadParameter("it has an effect only with --running; leave it out", param_hint="--state")
     if "trial" in given and "release" not in given:
         raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--trial/--no-trial")
     if "epochs" in given:
         refuse_beside("--epochs", "a round has epochs or tau steps", _spelt({"tau"}.intersection(given)))
-    if "address" in given:
-        refuse_beside(
-            "--address", "the devices at these addresses are the clients", _spelt({"clients", "client", "site"}.intersection(given))
-        )
-    elif "insecure" in given:
-        raise typer.BadParameter("it has an effect only with --address; leave it out", param_hint="--insecure")
-    elif "clients" in given:
-        refuse_beside("--clients", "it starts nodes on this host", _spelt(ON_MACHINES.intersection(given)))
+    for option in _spelt({"clients", "scenario"}.intersection(given)):
+        refuse_beside(option, "it starts nodes on this host", _spelt(ON_MACHINES.intersection(given)))
 
 
 def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:

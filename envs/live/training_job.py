@@ -191,8 +191,14 @@ def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
 
 
 def job_access(scenario: Scenario) -> TrainingAccess:
-    """The permissions that the scenario's nodes need for its training job.  Raises like `job_of_model`."""
-    return access_for([scenario.fit if scenario.job is None else _with_model(scenario.fit)[0]])
+    """The permissions that the scenario's nodes need for its training job.  Raises like `job_of_model`.
+
+    Its data also have the name of its model, by which `drlctl fit` asks the devices of a site for them.
+    """
+    fit = scenario.fit
+    access = access_for([fit if scenario.job is None else _with_model(fit)[0]])
+    named = {fit.model or scenario.model: path for path in access.data.values()}
+    return msgspec.structs.replace(access, data=access.data | named)
 
 
 def _with_model(job: FitJob) -> tuple[FitJob, Sequence[np.ndarray]]:

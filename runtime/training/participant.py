@@ -228,8 +228,7 @@ class Participant:
     def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
         """A new job replaces the last one of an invitation, whose end the device may have missed."""
         if self._start is not None and not self._is_invited:
-            is_same = invite.job == self.job
-            return self._enrol(self.job, self._prepared) if is_same else self._enrol(invite.job, error=self._why_busy())
+            return self._enrol(invite.job, error=self._why_busy())
         try:
             terms = self._read_invitation(invite)
         except NotAllowed as exc:

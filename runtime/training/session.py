@@ -23,7 +23,6 @@ from drlctl.runtime.messages import (
     FitStart,
     FitStop,
     Message,
-    Refused,
     RoundRecord,
     SetTau,
     WeightsQuery,
@@ -103,8 +102,8 @@ class FitSession:
 
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
-        found = self._start_clients()
-        awaited = {name: time.perf_counter() for name in self._clients if name not in found or found[name].ready is not None}
+        found = {name: EnrolledClient(name=name) for name in self._clients}
+        awaited = dict.fromkeys(found, time.perf_counter())
         while awaited:
             for edge, answer in self._invite():
                 name = answer.client
@@ -115,9 +114,7 @@ class FitSession:
                     awaited[name] = time.perf_counter()
             awaited = {name: heard_s for name, heard_s in awaited.items() if time.perf_counter() - heard_s < SILENT_S}
             self._sessions[self._server].receive(POLL_S if awaited else 0.0)
-        lost = "it is not connected to an edge of this job; check its --upstream"
-        found |= {name: EnrolledClient(name=name, error=lost) for name, one in found.items() if one.ready is not None and not one.edge}
-        return [found.get(name, EnrolledClient(name=name)) for name in self._clients]
+        return list(found.values())
 
     def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
         """Give every node its role, from the top down. All nodes load at the same time.
@@ -282,28 +279,6 @@ class FitSession:
                 requests[name] = self._send_start(name)
         return requests
 
-    def _start_clients(self) -> dict[str, EnrolledClient]:
-        """The answers of the clients with an address. Questions about the job show that one is still loading, and keep the others in it."""
-        found = {name: EnrolledClient(name=name) for name in self._clients if name in self._sessions}
-        requests = self._start_present(found)
-        awaited = dict.fromkeys(requests, time.perf_counter())
-        while awaited:
-            for name, request_id in requests.items():
-                session = self._sessions[name]
-                with suppress(PeerLost):
-                    session.send(FitQuery(request_id=next(_ids), job=self.job.name), timeout_s=0.0)
-                while (received := session.receive(0.0)) is not None:
-                    answer = received[0]
-                    awaited[name] = time.perf_counter()
-                    if isinstance(answer, FitReady) and answer.request_id == request_id:
-                        found[name] = EnrolledClient(name=name, ready=answer)
-                    elif isinstance(answer, Failure | Refused) and answer.request_id == request_id:
-                        found[name] = EnrolledClient(name=name, error=answer.message)
-            loading = (name for name in awaited if found[name].ready is None and not found[name].error)
-            awaited = {name: awaited[name] for name in loading if time.perf_counter() - awaited[name] < SILENT_S}
-            self._sessions[self._server].receive(POLL_S if awaited else 0.0)
-        return found
-
     def _present(self) -> list[str]:
         """Nodes that have not ended. Each of the others would cost a timeout."""
         return [name for name in self._order() if not self._is_gone(name)]
@@ -376,5 +351,5 @@ def _check_same_data(job: FitJob, ready: Mapping[str, FitReady]) -> None:
         first, second, *_ = holders.values()
         raise InvalidInput(
             f"job {job.name!r} divides one data set among its clients, but {first} and {second} have different files as"
-            f" {job.data.source!r}; `drlctl fit --model NAME --address ...` trains on each client's own data"
+            f" {job.data.source!r}; on a site, `drlctl fit` trains on each client's own data"
         )

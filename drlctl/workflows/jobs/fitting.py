@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -15,7 +14,6 @@ from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, held, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
-from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob
@@ -23,16 +21,10 @@ from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.access import access_for, allowed_names, check_networks
-from drlctl.runtime.training.role_assignment import assign_roles
-from drlctl.runtime.training.session import FitSession
-from drlctl.system.state import find_running, read_state, state_path
-from drlctl.workflows.jobs.fit_checks import check_jobs, check_names, check_stages, completed
+from drlctl.workflows.jobs.fit_checks import check_jobs, check_names, completed
 from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines, on_machines
 from drlctl.workflows.jobs.own_data import OnClients, run_on_machines
-from drlctl.workflows.jobs.run_jobs import follow, run_remaining, warm_up
-
-NAME_CHARS = 100
-"""Length to which a job's name is cut before the process id is appended, so that the result fits a message."""
+from drlctl.workflows.jobs.run_jobs import run_remaining, warm_up
 
 OnUnfinished = Callable[[FitRun], None]
 """Called with the results so far of a run that is interrupted or fails, after its nodes have stopped."""
@@ -55,7 +47,7 @@ def fit(
     if len({job.data.num_clients for job in jobs}) != 1:
         raise InvalidConfig("jobs on the same nodes need the same number of clients")
     if any(job.data.is_own for job in jobs):
-        raise InvalidConfig("nodes on this host have no data of their own: give the --address of running ones, or another data.partition")
+        raise InvalidConfig("nodes on this host have no data of their own: train on a site, or give another data.partition")
     if len(jobs) > 1 and any(job.model for job in jobs):
         raise InvalidConfig("a comparison of jobs trains fit.network: leave out fit.model, or run `drlctl fit` for each job")
     jobs, (start, *_) = zip(*map(completed, jobs), strict=True)
@@ -115,36 +107,6 @@ def how_to_go_on(run: FitRun) -> str:
     if any((RunFolder(Path(run.folder)).nodes / interrupted).glob("*/*")):
         return f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}` continues from there"
     return f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it again"
-
-
-def fit_on_running(job: FitJob, state: Path | None, progress: Progress) -> FitRun:
-    """Run a job on the system that `drlctl up` has started, with its first device as the only client.
-
-    Raises InvalidConfig for a job that needs more clients, PeerLost if no system runs or it stops, RoundFailed if the job fails.
-    """
-    check_names(job)
-    path = state_path(state)
-    known = find_running(path)
-    device, edge, cloud = known.chain
-    above = {device: edge, edge: cloud, cloud: ""}
-    one, start = completed(_with_one_client(job)) if job.model else (_with_one_client(job), ())
-    check_stages(one)
-    with FitSession(one, assign_roles(one, above, known.addresses), lambda _: read_state(path) != known, start=start) as session:
-        progress(f"{job.name}: nodes load torch and data", 0.0)
-        try:
-            records = follow(session, progress)
-        finally:
-            session.stop()  # frees the nodes for other jobs
-    return FitRun(folder="", emulated=(), jobs=(summarise_fit(one, records, job.name),))
-
-
-def _with_one_client(job: FitJob) -> FitJob:
-    """The job with one client, under a name with this process's id: nodes distinguish jobs by their names."""
-    data = msgspec.structs.replace(job.data, num_clients=1)
-    try:
-        return msgspec.structs.replace(job, data=data, name=f"{job.name[:NAME_CHARS]}-{os.getpid()}")
-    except ValueError as exc:
-        raise InvalidConfig(f"the running system has one device, which is the only client: {exc}") from exc
 
 
 def _read_jobs(folder: RunFolder) -> tuple[FitJob, ...]:

@@ -1,8 +1,7 @@
-"""The running nodes of a job on the clients' own data: found by their addresses, or in the folder of a site."""
+"""The machines of a site that take part in a job."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -12,8 +11,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
-from drlctl.runtime.transport.session import Session
-from drlctl.runtime.transport.sockets import Context, from_this_host, host_of, tcp_address
+from drlctl.runtime.transport.sockets import from_this_host, host_of, tcp_address
 from drlctl.serving.site.members import has_members, read_members
 
 MACHINES_NAME = "machines.json"
@@ -23,41 +21,29 @@ NO_CLOUD = " no cloud"
 
 
 class Machines(msgspec.Struct, frozen=True, kw_only=True):
-    """Name -> address of the nodes of each tier. A device that its edge invites has an empty address."""
+    """Name -> address of the nodes of each tier. Devices have an empty address, because their edges invite them."""
 
     devices: dict[str, str]
     edges: dict[str, str]
     clouds: dict[str, str]
     keys: str = ""
     """Folder of the keyring with which to connect; empty: that of this user."""
-    insecure: bool = False
 
 
-def at_addresses(addresses: Sequence[str], *, insecure: bool) -> Machines:
-    """The nodes at these addresses, in any order. Raises PeerLost, NotAllowed, and InvalidInput for nodes of the same name."""
-    tiers: dict[Tier, dict[str, str]] = {"device": {}, "edge": {}, "cloud": {}}
-    names = Counter[str]()
-    with Context(insecure=insecure) as context:
-        for address in dict.fromkeys(addresses):
-            with Session(context, address) as session:
-                status = session.status()
-            tiers[status.tier][status.name] = address
-            names[status.name] += 1
-    if twice := [name for name, count in names.items() if count > 1]:
-        raise InvalidInput(f"{names[twice[0]]} nodes are called {twice[0]!r}; give each its own name with `drlctl node --name`")
-    return Machines(devices=tiers["device"], edges=tiers["edge"], clouds=tiers["cloud"], insecure=insecure)
+def check_site(site: Path) -> None:
+    """Raise InvalidConfig if this folder has no site."""
+    if not has_members(site):
+        raise InvalidConfig(
+            f"{site} has no site: run this where `drlctl init` or `drlctl up` runs. With --clients N --data FOLDER,"
+            " nodes on this host divide one folder"
+        )
 
 
 def of_site(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
     """The site's servers, and the devices of these names, or else all. Its cloud takes part only if several edges or the job need it.
 
-    Raises InvalidInput, and InvalidConfig if there is no site.
+    Raises InvalidInput for an unknown device.
     """
-    if not has_members(site):
-        raise InvalidConfig(
-            f"{site} has no site: run this where `drlctl init` runs, or give the --address of each node. With --clients N --data FOLDER,"
-            " nodes on this host divide one folder"
-        )
     members = read_members(site)
     here = host_of(from_this_host(members.listen))
 
@@ -78,10 +64,10 @@ def on_machines(job: FitJob, machines: Machines) -> FitJob:
     if not machines.devices or not machines.edges:
         raise InvalidInput(f"a job needs devices with data and the edge above them, got {len(machines.devices)} and {len(machines.edges)}")
     needs_cloud = len(machines.edges) > 1 or job.architecture == "hierarchical"
-    if len(machines.clouds) > 1 or (needs_cloud and not machines.clouds):
+    if needs_cloud and not machines.clouds:
         raise InvalidInput(
-            f"a {job.architecture} job with {len(machines.edges)} edges needs one cloud as its server, got {len(machines.clouds)};"
-            " give the --address of one, or add one to the site with `drlctl token new cloud`"
+            f"a {job.architecture} job with {len(machines.edges)} edges needs a cloud as its server;"
+            " add one to the site with `drlctl token new cloud`"
         )
     try:
         return replace(job, data=replace(job.data, num_clients=len(machines.devices)), root="cloud" if machines.clouds else "edge")

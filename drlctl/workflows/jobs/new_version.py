@@ -23,7 +23,7 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
 
     Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
     """
-    if len(run.jobs) != 1 or not run.jobs[0].model or not run.folder:
+    if len(run.jobs) != 1 or not run.jobs[0].model:
         return None
     folder = RunFolder(Path(run.folder))
     (job,) = read_json(folder.path / JOBS_NAME, tuple[FitJob], "the jobs of a run of `drlctl fit`")

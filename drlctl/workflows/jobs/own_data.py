@@ -33,7 +33,7 @@ def run_on_machines(
     """
 
     def connect(edge_of: Mapping[str, str]) -> FitSession:
-        return FitSession(job, roles_of(job, machines, edge_of), start=start, keys=machines.keys, insecure=machines.insecure)
+        return FitSession(job, roles_of(job, machines, edge_of), start=start, keys=machines.keys)
 
     is_done = False
     with connect({}) as everybody:
@@ -71,7 +71,7 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
             names_by_reason.setdefault(client.error, []).append(client.name)
     if names_by_reason:
         reasons = "\n".join(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
-        raise InvalidInput(f"{reasons}\nMend that, or train without these clients: on a site, name the others with --client")
+        raise InvalidInput(f"{reasons}\nMend that, or train without these clients: name the others with --client")
     absent = [client.name for client in clients if client.ready is None]
     quorum = math.ceil(job.quorum_fraction * num_drawn(job.sample_fraction, len(clients)))
     if len(clients) - len(absent) < quorum:

@@ -78,9 +78,6 @@ def follow(session: FitSession, progress: Progress, result: Path | None = None) 
     ready = session.start()
     if before := max(one.resumed_round for one in ready.values()):
         note(f"job {job.name!r} continues after round {before}")
-    server = next(iter(ready))
-    if job.folder and not ready[server].keeps_state:
-        note(f"{server} has no --state-dir, so this job begins anew if it is interrupted")
     away = set[str]()
 
     def on_record(record: RoundRecord, _: FitReport) -> None:

@@ -45,7 +45,6 @@ class FitRun(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the jobs of a run."""
 
     folder: str
-    """Empty if the run has no folder."""
     emulated: tuple[str, ...]
     """Lines of text about emulated tiers and links."""
     jobs: tuple[FitSummary, ...]

@@ -38,7 +38,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def sign_invitation(terms: Terms, key: OwnKey | None) -> FitInvite:
-    """The invitation. Without a key, it only asks at which edge the clients of a job are."""
+    """The invitation. Devices refuse one without a key."""
     data = msgspec.msgpack.encode(terms)
     public, signature = (key.public, key.sign(_PURPOSE + data)) if key is not None else ("", "")
     return FitInvite(request_id=0, job=terms.job.name, terms=data, key=public, signature=signature)

@@ -70,7 +70,7 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (("--set=fit.transfer.frozen=2",), 78, "a base needs transfer.checkpoint"),
         (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),
         (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
-        (("--running", "--clients", "2", "--name", "one"), 2, "leave out --clients, --name"),
+        (("--client", "shop"), 2, "leave out --client"),
     ):
         ran = run_here("fit", "calm", *options, cwd=tmp_path)
         assert ran.returncode == code, (options, ran.stderr)

@@ -28,8 +28,6 @@ data = { num_clients = 2, partition = "iid" }
         (("--set=fit.data.alpha=0.1", "--set=fit.data.partition=iid"), "alpha has an effect only with fit.data.partition=dirichlet"),
         (("--set=fit.aggregator=median", "--architecture", "gossip"), "fit.aggregator has an effect only with --architecture federated"),
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
-        (("--running", "--set=topology.num_edges=2"), "leave out topology.num_edges"),
-        (("--state", "x.json"), "only with --running"),
         (("--no-trial",), "only with --release"),
     ],
 )

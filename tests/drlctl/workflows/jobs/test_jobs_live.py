@@ -16,7 +16,7 @@ from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import FitLedger
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, SystemFailure
+from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import LinkProfile
@@ -27,8 +27,7 @@ from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.monitor import Watch
-from drlctl.system.state import RunningState, start_s, write_state
-from drlctl.workflows.jobs.fitting import fit_on_running
+from drlctl.system.state import RunningState, start_s
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles import job_profiling
 from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
@@ -106,25 +105,6 @@ def test_a_failed_job_is_reported_once(nodes: RunningNodes, tmp_path: Path, caps
         watch()
         watch()
     assert capsys.readouterr().err.count("unknown compressor 'zip'") == 1
-
-
-@pytest.mark.slow
-def test_a_job_on_a_running_system_leaves_its_nodes_free(nodes: RunningNodes, tmp_path: Path) -> None:
-    """After an interrupted, refused or finished job, the nodes accept the next one."""
-    write_state(published(nodes), tmp_path / "running.json")
-
-    def interrupt(text: str, share: float) -> None:
-        if "round 1 " in text:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        fit_on_running(JOB, tmp_path / "running.json", interrupt)
-    with pytest.raises(InvalidInput, match="may not build the network 'nowhere:nothing'"):
-        fit_on_running(msgspec.structs.replace(JOB, network=NetworkSpec(factory="nowhere:nothing")), tmp_path / "running.json", interrupt)
-    run = fit_on_running(msgspec.structs.replace(JOB, rounds=2), tmp_path / "running.json", lambda text, share: None)
-    assert [(job.name, job.rounds) for job in run.jobs] == [("one", 2)]
-    with pytest.raises(InvalidConfig, match="one device, which is the only client"):
-        fit_on_running(FitJob(secure_aggregation=True), tmp_path / "running.json", interrupt)
 
 
 @pytest.mark.slow
