@@ -39,9 +39,15 @@ def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
 
 
 def _without_retired(data: dict[str, Any]) -> dict[str, Any]:
-    """The data without `difficulty = false`, a key that earlier versions wrote into every scenario."""
-    kept = {key: value for key, value in data.items() if key != "difficulty" or value is not False}
+    kept = {key: value for key, value in data.items() if not _is_retired(key, value)}
     return {key: _without_retired(value) if isinstance(value, dict) else value for key, value in kept.items()}
+
+
+def _is_retired(key: str, value: object) -> bool:
+    """Whether earlier versions wrote this into the scenario of every run, for a feature that was off and is gone."""
+    if key == "neighbour" and isinstance(value, dict):
+        return value.get("emulated") is False
+    return key in ("difficulty", "handover") and (value is False or value is None)
 
 
 def check_ranges(config: msgspec.Struct) -> None:

@@ -20,7 +20,6 @@ from drlctl.runtime.inference.providers import CPU, with_cpu
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
@@ -32,11 +31,10 @@ UNPROFILED_TIER_KEYS = (
     "filter",
     "tenancy",
     "batching",
-    "handover",
     "model_memory_bytes",
 )
 UNPROFILED_KEYS = (
-    *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing", "neighbour"),
+    *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
     *("distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
@@ -83,8 +81,6 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Memory for model files. Files are loaded when needed, and the least recently used are dropped. Default: all are loaded at the start.
 
     Loading takes the host's time, on emulated tiers too.  Weights count once per variant."""
-    handover: HandoverConfig | None = None
-    """Edge only: hand requests to a neighbouring edge that is expected to finish earlier. Default: never."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -188,7 +184,7 @@ def node_name(group: str, index: int) -> str:
 class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, dict=True):
     """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the cloud.
 
-    Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them. Edges that offload work are connected.
+    Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them.
     """
 
     device: TierConfig = TierConfig()
@@ -214,8 +210,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     routing: Routing | None = None
     """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
     Default: `price` with `edges` or `cloud_uplink`, else `home`."""
-    neighbour: LinkConfig = LinkConfig(emulated=False)
-    """Link between any two edges: `rate` applies to requests that are handed over, `down_rate` to their answers."""
     distribute: bool = False
     """Whether only the cloud has the model files at first. The other nodes then fetch them from the tier above when needed."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
@@ -250,11 +244,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         check_ranges(self)
         self._check_names()
         require(self.silence_s > self.telemetry_period_s, "peer_timeout_s must be longer than telemetry_period_s")
-        require(
-            self.edge.handover is None or self.num_edges > 1, "edge.handover needs somebody to hand work to: set num_edges to 2 or more"
-        )
-        for name in ("device", "cloud"):
-            require(self.tier(name).handover is None, f"{name}.handover: only edges hand work over; move it to edge.handover")
         for name in TIERS[1:]:
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
 
@@ -353,12 +342,12 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """All kinds of links by their keys, such as `uplink` and `edges.rack.wan`."""
         of_devices = {f"devices.{name}.uplink": group.uplink for name, group in self.devices.items()}
         of_edges = {f"edges.{name}.{kind}": getattr(group, kind) for name, group in self.edges.items() for kind in ("uplink", "wan")}
-        usual = {"uplink": self.uplink, "wan": self.wan, "neighbour": self.neighbour, "cloud_uplink": self.cloud_uplink}
+        usual = {"uplink": self.uplink, "wan": self.wan, "cloud_uplink": self.cloud_uplink}
         links = usual | of_devices | of_edges
         return {key: link for key, link in links.items() if link is not None}
 
     def with_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
-        """The same with `change(kind, link)` in place of each link. The kinds are `uplink`, `wan` and `neighbour`."""
+        """The same with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
         replace = msgspec.structs.replace
 
         def changed(holder: object, *kinds: str) -> dict[str, LinkConfig]:
@@ -366,7 +355,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
         return replace(
             self,
-            **changed(self, "uplink", "wan", "neighbour"),
+            **changed(self, "uplink", "wan"),
             cloud_uplink=self.cloud_uplink and change("uplink", self.cloud_uplink),
             devices={name: replace(group, **changed(group, "uplink")) for name, group in self.devices.items()},
             edges={name: replace(group, **changed(group, "uplink", "wan")) for name, group in self.edges.items()},
@@ -374,8 +363,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def usual_nodes(self) -> Topology:
         """The same with one usual device and one usual edge."""
-        edge = msgspec.structs.replace(self.edge, handover=None)
-        return msgspec.structs.replace(self, edge=edge, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing=None)
+        return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing=None)
 
     # ------------------------------------------------------------ all nodes
 
@@ -385,8 +373,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return MISSED_PERIODS * self.telemetry_period_s if self.peer_timeout_s is None else self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
-        """The topology for profiles: one device and one edge, all models in memory, and no cache, filter or hand-over."""
-        plain = {"cache": None, "filter": None, "handover": None, "model_memory_bytes": None}
+        """The topology for profiles: one device and one edge, all models in memory, and no cache or filter."""
+        plain = {"cache": None, "filter": None, "model_memory_bytes": None}
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
         return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud, distribute=False)
 
@@ -422,7 +410,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             if group.time_factor != 1:
                 lines.append(f"{node}: EMULATED, computations take {group.time_factor:g} times as long as on the usual machine of its tier")
         for label, link in self.links.items():
-            if link.emulated and (label != "neighbour" or self.num_edges > 1):
+            if link.emulated:
                 delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
                 lines.append(f"{label}: EMULATED, {link.rate.describe()}, {delay}" + (f", loss {link.loss * 100:g} %" if link.loss else ""))
         states = self.radio_power.radio_states

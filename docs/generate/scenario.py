@@ -16,7 +16,6 @@ from drlctl.runtime.config import range_text
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import TierConfig
 from drlctl.runtime.training.aggregation import AGGREGATORS
 from drlctl.runtime.training.compress import COMPRESSORS
@@ -50,9 +49,6 @@ UNITS = {
     "s": "s",
 }
 """End of a key -> unit.  The first that fits counts."""
-
-PLACES: dict[type, str] = {HandoverConfig: "topology.edge.handover"}
-"""Tables that the first tier does not have."""
 
 
 class Table(NamedTuple):
@@ -107,7 +103,7 @@ def scenario_tables() -> dict[type, Table]:
         if kind.cls in found:
             found[kind.cls].also.append(path)
             return
-        found[kind.cls] = Table(PLACES.get(kind.cls, path), meaning, kind, [], in_array)
+        found[kind.cls] = Table(path, meaning, kind, [], in_array)
         meanings = field_docstrings(kind.cls)
         for field in _written(kind):
             for member, is_item in _structs(field.type):

@@ -67,10 +67,6 @@ def command(
         bool, typer.Option("--discover", help="Device only: find edges on the local network, and use those whose keys have the role edge.")
     ] = False,
     announce: Annotated[bool, typer.Option("--announce", help="Edge only: let devices on the local network find it (mDNS).")] = False,
-    neighbour: Annotated[
-        list[str] | None,
-        typer.Option(help="Edge only: address of another edge for hand-over, if the scenario allows it; may be repeated [default: none]."),
-    ] = None,
     controller: Annotated[
         str,
         typer.Option(help="Address of `drlctl serve`, whose releases it follows, and to which it reports [default: none]."),
@@ -156,7 +152,6 @@ def command(
         other_edges=tuple(upstream or ())[1:],
         discover=discover,
         announce=announce,
-        neighbours=tuple(neighbour or ()),
         controller=controller,
         bundle=str(bundle or ""),
         cost_model=str(cost_model or ""),

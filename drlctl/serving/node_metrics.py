@@ -32,8 +32,6 @@ EVENTS: dict[str, str] = {
     "refused_deadline": "A request was refused, because its deadline was too short even without waiting.",
     "refused_queue_full": "A request was refused, because the queue was full.",
     "refused_rate": "A request was refused, because its tenant sent more than it may.",
-    "handed_over": "An edge gave a request to a neighbour.",
-    "taken_back": "An edge took a request back from a neighbour.",
     "overruns": "An emulated computation took longer on this host than on the tier that it emulates.",
     "loads": "A part of a model was loaded into memory.",
     "evictions": "A part of a model was removed from memory.",

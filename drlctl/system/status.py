@@ -171,7 +171,6 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
             continue
         own = report.telemetry[0].versions
         peers = [(f"the {node.tier}", node.versions, node.other_versions) for node in report.telemetry[1:]]
-        peers += [("a neighbour", node.versions, node.other_versions) for node in report.neighbours]
         peers += [(f"the edge {edge.name!r}", edge.versions, ()) for edge in report.edges if edge.state not in ("in use", "ready")]
         for peer, versions, others in peers:
             for model, version in own.items():

@@ -24,8 +24,6 @@ from drlctl.runtime.transport.codecs import is_lossless
 def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _of_tier(scenario, tier)]
-    if _hands_over(scenario):
-        features.append("edge.handover (requests that another edge computes)")
     if scenario.topology.distribute:
         features.append("distribute (nodes that download models)")
     if not has_numba():
@@ -55,8 +53,6 @@ def not_modelled(scenario: Scenario) -> tuple[str, ...]:
     features = []
     if scenario.topology.distribute:
         features.append("distribute (models that nodes keep from earlier episodes; each simulated episode begins without any)")
-    if _hands_over(scenario) and not scenario.topology.neighbour.emulated:
-        features.append("neighbour (time on the real link between edges, which profiles do not have)")
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on answers)")
@@ -117,7 +113,3 @@ def _most_waiting(scenario: Scenario, tier: Tier) -> int:
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
     in_flight = scenario.topology.max_in_flight * (1 if tier == "device" else scenario.topology.num_devices)
     return TierConfig().max_waiting if tier == "edge" and has_background else min(in_flight, TierConfig().max_waiting)
-
-
-def _hands_over(scenario: Scenario) -> bool:
-    return scenario.topology.num_edges > 1 and scenario.topology.edge.handover is not None

@@ -30,8 +30,6 @@ MOST_EDGE_LOAD = 1.1
 """Work of other users, as a share of the edge's capacity."""
 MOST_BACKGROUND = 200
 """Largest number of background requests for each of the device's.  Simulators keep all of them in memory."""
-IDEAL_LINK = LinkProfile(rate_bytes_per_s=1e12, delay_s=0.0)
-"""Stands for a real link between edges, which profiles do not measure."""
 _SALT = 15
 
 
@@ -67,13 +65,11 @@ def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> Backgro
 
 def episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
     """The scenario of a seed's episode, with all links emulated.  For the share `varied_share` of all seeds it is a variation."""
-    measured = {"uplink": profile.uplink, "wan": profile.wan, "neighbour": IDEAL_LINK}
+    measured = {"uplink": profile.uplink, "wan": profile.wan}
     topology = scenario.topology.with_links(lambda kind, link: link_in_force(link, measured[kind]))
     if varied_share and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share:
         load = scenario.workload
-        topology = topology.with_links(
-            lambda kind, link: _varied_link(link, load.deadline_s, rng) if kind != "neighbour" and rng.random() < CHANGED else link
-        )
+        topology = topology.with_links(lambda _, link: _varied_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link)
         if rng.random() < CHANGED:
             factor = _between(1 / LIGHTER, HEAVIER, rng)
             scenario = replace(

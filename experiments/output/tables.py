@@ -20,7 +20,6 @@ PLACES: dict[str, tuple[str, ...]] = {
     "accuracy_range": ("low", "high"),
     "cost_ci95": ("low", "high"),
     "cuts": ("device", "edge"),
-    "handover_bytes": ("there", "back"),
     "memory_bytes": TIERS,
 }
 """Names of the values of fields with several."""

@@ -47,7 +47,6 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "memory_bytes": lambda record: used_memory_bytes(record.memory_bytes, record.breakdown),
     "leakage": lambda record: record.leakage,
     "reused": lambda record: record.reused != "no",
-    "handed_over": lambda record: record.handed_over,
     "fallback": lambda record: record.decided_by == "fallback",
     "decision_s": lambda record: record.decision_s,
     "thinking_s": lambda record: record.thinking_s,

@@ -72,7 +72,6 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     decision_p50_s: float | None
     thinking_p50_s: float | None
     fallbacks: int | None
-    handed_over_fraction: float | None
     worst_device_cost: float | None = None
 
 
@@ -206,10 +205,6 @@ METRICS: tuple[Metric, ...] = (
         key="fallbacks", column="fallbacks", name="fallbacks", compute=_count("fallback"),
         better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
         shown_in=("policies",),
-    ),
-    Metric(
-        key="handed_over_fraction", name="handed over", unit=PERCENT, compute=_mean("handed_over"), better="neither",
-        meaning="requests that an edge handed to a neighbouring edge", shown_in=(),
     ),
     Metric(
         key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),

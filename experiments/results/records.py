@@ -54,8 +54,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     deadline_s: float
     breakdown: Breakdown = Breakdown()
     predicted_latency_s: float | None = None
-    """Prediction of the cost model when the policy decided.  None if a daemon decided, or if the answer was reused or computed on a
-    neighbour edge, because the cost model covers neither."""
+    """Prediction of the cost model when the policy decided.  None if a daemon decided, or if the answer was reused."""
     simulated_latency_s: float | None = None
     """Latency when the simulator replays the same decisions.  None if the request failed there or was not replayed."""
     simulated_status: Status | None = None
@@ -76,9 +75,6 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the answer came from a cache or the frame filter."""
     reused_at: Tier | None = None
     """The tier of that cache or filter."""
-    handed_over: bool = False
-    """Whether a neighbour edge computed the edge's part."""
-    handover_bytes: tuple[int, int] = (0, 0)
     job: JobReport | None = None
     """Result of the training job beside the requests; the same in all records of an episode."""
     kept_awake: bool = False

@@ -15,7 +15,7 @@ from drlctl.envs.workload import DrawnRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.placement import placement
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
-from drlctl.experiments.running.sim_to_live import Replayer, computed_as_decided, replay_episode
+from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
@@ -90,7 +90,7 @@ class Annotator:
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
             decision_s=self._decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
-            predicted_latency_s=self._forecast(choice, decision) if computed_as_decided(outcome) else None,
+            predicted_latency_s=self._forecast(choice, decision) if outcome.reused == "no" else None,
             simulated_latency_s=simulated.latency_s if simulated is not None and simulated.status == "ok" else None,
             simulated_status=simulated.status if simulated is not None else None,
             job=episode.job,

@@ -66,11 +66,6 @@ def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outc
         return {}
 
 
-def computed_as_decided(outcome: Outcome) -> bool:
-    """Whether no answer was reused and no work was offered to a neighbour edge."""
-    return outcome.reused == "no" and not outcome.handed_over and outcome.breakdown.handover_s == 0
-
-
 def sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> SimToLive | None:
     """Compare live records, which include replays, with the results of the same policies in a simulator; None without either."""
     replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]

@@ -12,14 +12,12 @@ from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
 class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
-    """Heartbeat to the node above or to a neighbour, every `telemetry_period_s`.
+    """Heartbeat to the node above, every `telemetry_period_s`.
 
     A ping with a tensor is a probe: the sender measures the link's rate with it.
     """
 
     sequence: int
-    beside: bool = False
-    """Sent by a node of the same tier, which may offload work to the receiver."""
     sender: Name | None = None
     """Its name, if the topology has named nodes. The receiver emulates the link of that name."""
 
@@ -39,7 +37,7 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A node that will stop, to the nodes below and its neighbours: give it no further work. They repeat it when it has none of theirs.
+    """A node that will stop, to the nodes below: give it no further work. They repeat it when it has none of theirs.
 
     A device also sends it to an edge that it has left for another one.
     """
@@ -182,8 +180,6 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Name of the node's host."""
     processor: str = ""
     """Its processor, and the cores that the node may use."""
-    neighbours: tuple[NodeTelemetry, ...] = ()
-    """Latest telemetry of the reachable neighbours to which this node may offload work."""
     providers: dict[str, tuple[str, ...]] = {}
     """`model/variant` -> ONNX Runtime's execution providers that compute its loaded segments, such as `cuda` and `cpu`."""
     stopping: bool = False

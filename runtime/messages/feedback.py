@@ -45,7 +45,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     energy_joules: Amount
     link_bytes: tuple[Count, Count]
     is_comparable: bool
-    """Whether it ran as predictions assume: decided once, and without cache, batch, neighbour or loading of a model."""
+    """Whether it ran as predictions assume: decided once, and without cache or batch."""
     correct: bool | None = None
     """As in the Outcome, like the next."""
     route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""

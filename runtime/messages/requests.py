@@ -125,7 +125,7 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
-    """A node to the node above or to a neighbour: continue this request at `stage`. The tensors of that cut follow."""
+    """A node to the node above: continue this request at `stage`. The tensors of that cut follow."""
 
     request_id: int
     decision: Decision
@@ -136,8 +136,6 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """As in Submit."""
     fresh: bool = False
     """As in Submit."""
-    handed_over: bool = False
-    """Sent by a neighbour. The receiver may send the request up, but not to another neighbour."""
     client: int = 0
     """The sender's number of the client whose request it is. Sender, client and request id together identify a request; answers
     repeat the last two."""
@@ -181,12 +179,6 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
-    handover_s: float = 0.0
-    """Part of the dwell: on the link to a neighbour and back, or until work was taken back from a neighbour."""
-    handover_bytes: tuple[int, int] = (0, 0)
-    """Bytes sent to the neighbour and received from it. The neighbour's own durations are in the other fields of this span."""
-    handed_over: bool = False
-    """Whether a neighbour computed the request."""
     load_s: float = 0.0
     """Part of the dwell: waiting for model segments to be in memory."""
 
@@ -199,9 +191,8 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             and 0.0 <= self.codec_s < INF
             and 0.0 <= self.dwell_s < INF
             and 0.0 <= self.upstream_s < INF
-            and 0.0 <= self.handover_s < INF
         ):
-            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s", "handover_s", "load_s")
+            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s", "load_s")
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -256,8 +247,6 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     """Inspecting the input for cache and filter, waiting for the inspection included, per tier."""
     load_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Waiting for model segments to be in memory (for space, for files from above, for loading), per tier."""
-    handover_s: float = 0.0
-    """On the link between two edges and back, or until work was taken back from a neighbour."""
 
     def total_s(self) -> float:
         """Sum of all parts, seconds."""
@@ -273,7 +262,6 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
             + self.postprocess_s
             + sum(self.reuse_s)
             + sum(self.load_s)
-            + self.handover_s
         )
 
 
@@ -315,10 +303,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """As in Submit."""
     batch: tuple[int, int, int] = (0, 0, 0)
     """Size of the batch that the request was computed in, per tier; 0 where nothing was computed."""
-    handed_over: bool = False
-    """A neighbour of the device's edge computed the edge's stages. The edge's parts of the breakdown are the neighbour's."""
-    handover_bytes: tuple[int, int] = (0, 0)
-    """Bytes sent from edge to edge and back."""
     first_decision: Decision | None = None
     """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
     next_version: Version = ""

@@ -18,7 +18,6 @@ from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.protocol.events import Source
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -74,7 +73,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         read_invitation=equipment.read_invitation,
     )
     if config.tier != "device":
-        return ServerMachine(node, tier.handover, equipment.trusts, config.controller)
+        return ServerMachine(node, equipment.trusts, config.controller)
     if equipment.fallback is not None:
         equipment.fallback.check_version(next(iter(node.models)))
     link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing_in_force != "home" else None
@@ -102,7 +101,6 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         )
     kind = "uplink" if config.tier == "device" else "wan"
     is_emulated = any(link.emulated for key, link in config.topology.links.items() if key.endswith(kind))
-    beside = config.topology.neighbour
     return Identity(
         name=config.name,
         tier=config.tier,
@@ -111,7 +109,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         processor=equipment.processor,
         slowdown=slowdown,
         time_factor=slowdown / slowdowns[0],
-        has_emulated_link=(bool(config.above or config.finds_edges) and is_emulated) or (bool(config.neighbours) and beside.emulated),
+        has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
         cores=config.topology.machine(config.tier, config.name).cores_on(equipment.host_cores),
         max_waiting=tier.max_waiting,
@@ -127,14 +125,10 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
 
 
 def _peers(config: NodeConfig, equipment: Equipment) -> Peers:
+    if not config.above and not config.finds_edges:
+        return Peers()
     topology = config.topology
     sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
-
-    def connect(target: Source, address: str) -> Connection:
-        return Connection(topology.telemetry_period_s, topology.silence_s, target, address.encode(), equipment.bytes_of, sender)
-
-    up = None
-    if config.above or config.finds_edges:
-        has_choice = (len(config.above) > 1 or config.finds_edges) and not equipment.is_profiled
-        up = connect("up", "" if has_choice else config.above[0])
-    return Peers(up, [connect("neighbour", address) for address in config.neighbours])
+    has_choice = (len(config.above) > 1 or config.finds_edges) and not equipment.is_profiled
+    address = "" if has_choice else config.above[0]
+    return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), equipment.bytes_of, sender))

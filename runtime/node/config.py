@@ -53,8 +53,6 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     """Device only: also use the edges whose addresses are in its keyring, where `drlctl join` writes them."""
     announce: bool = False
     """Edge only: announce it on the local network."""
-    neighbours: tuple[str, ...] = ()
-    """Edge only: addresses of the edges to which it may offload work."""
     controller: str = ""
     """Address of the controller whose releases it follows. A node without models of its own gets them from there."""
     bundle: FilePath = ""
@@ -83,10 +81,6 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
             raise InvalidConfig("a node keeps the models of its releases in memory: remove model_memory_bytes and --no-preload")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
-        if self.neighbours and self.tier != "edge":
-            raise InvalidConfig(f"only edges have neighbours; got {', '.join(self.neighbours)} for a {self.tier}")
-        if len({self.upstream, *self.neighbours}) <= len(self.neighbours):
-            raise InvalidConfig(f"expected different addresses for the neighbours and the node above, got {', '.join(self.neighbours)}")
         if self.upstream and self.tier == "cloud":
             raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
 
@@ -129,17 +123,14 @@ def load_node_config(path: Path) -> NodeConfig:
 def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     """The nodes of a topology from the cloud down, with the settings of `device`. They name each other by names in place of addresses.
 
-    Edges are neighbours if the topology lets them offload work. Raises InvalidConfig if it names fewer than `num_devices` devices.
+    Raises InvalidConfig if it names fewer than `num_devices` devices.
     """
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:
         raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
-    edges = topology.names("edge")
     server = msgspec.structs.replace(device, controller="", bundle="", cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
-    for name in edges:
-        neighbours = tuple(other for other in edges if other != name and topology.edge.handover is not None)
-        configs.append(msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud", neighbours=neighbours))
+    configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.names("edge")]
     names = topology.names("device")[:num_devices] if topology.devices else [node_name("device", index) for index in range(num_devices)]
     for index, name in enumerate(names):
         home, *others = topology.servers_of(name, index)

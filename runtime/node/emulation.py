@@ -42,7 +42,7 @@ class EmulatedLinks:
         self, config: NodeConfig, overheads_s: Mapping[str, float] | None = None, shared: dict[str, EmulatedLink] | None = None
     ) -> None:
         self._config = config
-        self._overheads_s = dict.fromkeys(("uplink", "wan", "neighbour"), 0.0) | dict(overheads_s or {})
+        self._overheads_s = dict.fromkeys(("uplink", "wan"), 0.0) | dict(overheads_s or {})
         self._above = "uplink" if config.tier == "device" else "wan"
         topology = config.topology
         known = shared if shared is not None else {}
@@ -56,21 +56,17 @@ class EmulatedLinks:
             self._to_servers = {name.encode(): self._outward(topology.uplink_of(config.name, name), known) for name in servers}
         elif config.tier == "edge":
             self.up = self._outward(topology.wan_of(config.name), known)
-        beside = NamedLink("neighbour" if config.name == config.tier else f"neighbour:{config.name}", topology.neighbour)
-        self._beside = {address.encode(): link for address in config.neighbours if (link := self._outward(beside, {})) is not None}
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
         of_cloud = ("wan", "uplink") if topology.has_direct_route else ("wan",)
-        for kind in {"edge": ("uplink", "neighbour"), "cloud": of_cloud}.get(config.tier, ()):
+        for kind in {"edge": ("uplink",), "cloud": of_cloud}.get(config.tier, ()):
             for sender in ("", *topology.devices, *topology.edges):
                 if (back := self._config_from(sender, kind)).emulated:
                     check_rate(back.down_rate)  # now, because the first link is made when a node connects
 
     def _config_from(self, sender: str, kind: str) -> LinkConfig:
         topology = self._config.topology
-        if kind == "neighbour":
-            return topology.neighbour
         return (topology.uplink_of(sender, self._config.name) if kind == "uplink" else topology.wan_of(sender)).config
 
     def _outward(self, link: NamedLink, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
@@ -89,7 +85,7 @@ class EmulatedLinks:
             return
         sender = message.sender if isinstance(message, Ping) else None
         if event.peer not in self._below or sender is not None:
-            kind = "neighbour" if isinstance(message, Ping) and message.beside else self._kind_from(sender)
+            kind = self._kind_from(sender)
             if kind is not None:
                 self._connect(event, kind, self._config_from(sender or "", kind))
         if (below := self._below.get(event.peer)) is not None:
@@ -120,37 +116,27 @@ class EmulatedLinks:
             if not send.num_bytes:
                 return below.link.send_control(at_s)
             return below.link.send_payload(send.request_id, send.num_bytes, at_s) + self._overheads_s[below.kind]
-        link = self._link_to(send.target, send.peer)
-        if link is None or isinstance(send.message, StartEpisode | ResumeEpisode):
+        link = self._to_servers.get(send.peer, self.up)
+        if link is None or send.target == "controller" or isinstance(send.message, StartEpisode | ResumeEpisode):
             return at_s
         if not send.num_bytes:
             return link.send_control(at_s)
-        return link.send_payload(
-            send.request_id, send.num_bytes, at_s + self._overheads_s[self._above if send.target == "up" else "neighbour"]
-        )
-
-    def _link_to(self, target: str, peer: bytes) -> EmulatedLink | None:
-        return self._to_servers.get(peer, self.up) if target == "up" else self._beside.get(peer) if target == "neighbour" else None
+        return link.send_payload(send.request_id, send.num_bytes, at_s + self._overheads_s[self._above])
 
     def restart(self, start: RestartLinks) -> None:
         """A client's messages follow the traces of its new episode."""
         self._episode = (start.seed, start.zero_s)
         below = self._below.get(start.below)
-        for link in {
-            self.up,
-            *self._to_servers.values(),
-            below.link if below is not None else None,
-            *map(self._beside.get, start.neighbours),
-        }:
+        for link in {self.up, *self._to_servers.values(), below.link if below is not None else None}:
             if link is not None:
                 link.restart(start.seed, start.zero_s, start.client)
 
     def moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
         """What the kernel would tell before a Tick: an event for each peer that is due for one, and to which a slow payload moves."""
         return [
-            ConnectionChanged(source=peer.connection.target, peer=peer.name, change="moving", at_s=at_s)
+            ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
             for peer in peers
-            if (link := self._link_to(peer.connection.target, peer.name)) is not None
+            if (link := self._to_servers.get(peer.name, self.up)) is not None
             and peer.connection.next_tick_at_s <= at_s
             and link.is_moving(self._config.topology.silence_s, at_s)
         ]

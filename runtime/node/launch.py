@@ -7,7 +7,6 @@ import json
 import os
 import selectors
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -221,7 +220,7 @@ class RunningNodes:
 
     @property
     def edge_address(self) -> str:
-        """Address of the first edge, for devices and neighbours."""
+        """Address of the first edge, for devices."""
         return self._first("edge")
 
     def _first(self, tier: str) -> str:
@@ -321,7 +320,7 @@ def launch_nodes(
             training=training or TrainingAccess(),
             exit_with_parent=True,
         )
-        for config in _with_neighbours(node_configs(device, num_devices)):
+        for config in node_configs(device, num_devices):
             store = str(nodes.directory / f"{config.name}-store")
             if released:
                 nodes.start(msgspec.structs.replace(config, model_dirs=(), controller=controller, store_dir=store), config.upstream)
@@ -337,28 +336,6 @@ def _fetching(config: NodeConfig, store: str) -> NodeConfig:
     """The configuration of a node without model folders, which fetches models into its own store."""
     models = tuple(load_manifest(Path(folder)).model for folder in config.model_dirs)
     return msgspec.structs.replace(config, model_dirs=(), models=models, store_dir=store)
-
-
-def _with_neighbours(configs: list[NodeConfig]) -> list[NodeConfig]:
-    """The same nodes, with fixed addresses for the edges that are neighbours."""
-    names = [config.name for config in configs if config.neighbours]
-    fixed = dict(zip(names, _free_addresses(len(names)), strict=True))
-    return [
-        msgspec.structs.replace(one, listen=fixed.get(one.name, one.listen), neighbours=tuple(fixed[name] for name in one.neighbours))
-        for one in configs
-    ]
-
-
-def _free_addresses(number: int) -> list[str]:
-    """Loopback addresses that are free now, because each neighbour is started with the addresses of the others.
-
-    If another process takes an address first, that node does not start.
-    """
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(number)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [f"tcp://127.0.0.1:{one.getsockname()[1]}" for one in sockets]
 
 
 def launch_node(config: NodeConfig, directory: Path, entry: str = "drlctl.runtime.node", logs: Path | None = None) -> Process:

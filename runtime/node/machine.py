@@ -135,7 +135,7 @@ class NodeMachine:
     def _from_below(self, event: Received) -> list[Instruction]:
         match message := event.message:
             case messages.Ping():
-                self.down.is_node(event.peer, event.at_s, message.beside)
+                self.down.is_node(event.peer, event.at_s)
                 load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
                 share = self.down.others_share(event.peer, event.at_s)
                 pong = self.pong(message.sequence, event.at_s, load, share, self.down.num_others(event.peer, event.at_s))
@@ -194,7 +194,7 @@ class NodeMachine:
 
     def _from_peer(self, event: Received) -> list[Effect]:
         peer = self.peers.by_name.get(event.peer)
-        if peer is None or peer.connection.target != event.source:
+        if peer is None or event.source != "up":
             self.counters["unexpected"] += 1
             return []
         message = event.message
@@ -250,13 +250,14 @@ class NodeMachine:
 
     def _on_undelivered(self, event: events.Undelivered) -> list[Effect]:
         self.counters[f"undelivered_{event.target}"] += 1
-        if event.target == "up" and self.peers.up is not None:
-            holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
-            (self.peers.up if holder is None else holder.connection).forget(event.request_id)
-            if event.request_id >= 0 and client_of(event.request_id) == NOBODY:
-                return [*self.training.on_undelivered(event.request_id, event.at_s)]
+        if event.target != "up" or self.peers.up is None:
+            return []
+        holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
+        (self.peers.up if holder is None else holder.connection).forget(event.request_id)
+        if event.request_id >= 0 and client_of(event.request_id) == NOBODY:
+            return [*self.training.on_undelivered(event.request_id, event.at_s)]
         for peer in self.peers.active:
-            if peer.connection.target == event.target and (task := peer.release(event.request_id)) is not None:
+            if (task := peer.release(event.request_id)) is not None:
                 return [Lost(task, f"the node above the {self.identity.tier} did not accept the work")]
         return []
 
@@ -343,7 +344,6 @@ class NodeMachine:
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.telemetry(at_s),
             links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
-            neighbours=tuple(report for peer in self.peers.neighbours for report in peer.connection.telemetry(at_s)[:1]),
             counters={**self.counters, **self.cache.counters(), **self.distribution.counters()},
             models=self.models.names,
             providers=self._providers,

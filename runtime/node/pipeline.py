@@ -238,36 +238,27 @@ class Pipeline:
         """A peer has answered."""
         task = peer.answered(result)
         if task is None:
-            self.counters["late_handovers" if peer.is_neighbour else "late_results"] += 1
+            self.counters["late_results"] += 1
             return []
         task.reused = result.reused
         task.reused_at = result.reused_at
-        if task.state == "beside" and task.handover is not None:
-            self.counters["handovers_answered"] += 1
-            task.handover.ended_at_s = event.at_s
-            task.handover.returned_bytes = event.num_bytes
-            task.handover.span = result.spans[0] if result.spans else Span()
-            task.upstream_spans = result.spans[1:]
-        else:
-            task.answered_at_s = event.at_s
-            task.returned_bytes = event.num_bytes
-            is_direct = self.identity.tier == "device" and peer.connection.leads_to_cloud
-            task.upstream_spans = _without_edge(result.spans) if is_direct else result.spans
-            peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
+        task.answered_at_s = event.at_s
+        task.returned_bytes = event.num_bytes
+        is_direct = self.identity.tier == "device" and peer.connection.leads_to_cloud
+        task.upstream_spans = _without_edge(result.spans) if is_direct else result.spans
+        peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
         self._release(task)
         return [Finished(task, event.payload, result.exit)]
 
     def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
-        """A peer has given up. A neighbour's reason, such as a full queue, need not apply here, so the task is only Lost."""
+        """A peer has given up."""
         task = peer.answered(failure)
         if task is None or task.decision is None:
-            if peer.is_neighbour:
-                self.counters["late_handovers"] += 1
             return []
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
             peer.breakers.failed("cloud" if _uses_cloud(task, task.decision) else "edge", at_s, is_lost=is_lost)
-        if is_lost or peer.is_neighbour or task.state == "overdue":
+        if is_lost or task.state == "overdue":
             return [Lost(task, failure.message)]
         return self.fail(task, failure.status, failure.message)
 

@@ -139,7 +139,7 @@ class NodeLoop:
         if self._parent is not None:
             self._sockets.poller.add(self._parent)
         for peer in self.machine.node.peers.by_name.values():
-            self._sockets.add(peer.connection.target, peer.name)
+            self._sockets.add("up", peer.name)
         if self._config.controller:
             self._sockets.add("controller", self._config.controller.encode())
 

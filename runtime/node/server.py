@@ -1,10 +1,6 @@
 """The state machine of an edge or a cloud: receives Work, and answers it with a Result or a Failure.
 
-    Work --Ack--> [cache] --+--> this node's pipeline --+--> Result or Failure
-                            +--> a neighbour -----------+    if it is expected to finish earlier (runtime/protocol/peers/handover.py)
-
-If a neighbour refuses the work, fails, or becomes unreachable, the edge takes the work back and computes it itself. Work from a
-neighbour is not offloaded again.
+    Work --Ack--> [cache] --> this node's pipeline --> Result or Failure
 
 A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
 telemetry. Work carries the version too, because a node may have restarted since its last report.
@@ -19,7 +15,6 @@ import msgspec
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import (
     Ack,
-    Decision,
     Failure,
     Leaving,
     NodeReport,
@@ -38,13 +33,12 @@ from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.node.service import Service
 from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
 from drlctl.runtime.protocol.identity import HostedModel, other_version_text
-from drlctl.runtime.protocol.peers.handover import HandoverConfig, choose
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class ServerMachine:
-    """An edge or a cloud. Without `handover` it offloads nothing, but accepts work from neighbours. `trusts` as in Service.
+    """An edge or a cloud. `trusts` as in Service.
 
     `controller`: the address of the one whose releases it follows; empty for none.
     """
@@ -52,12 +46,10 @@ class ServerMachine:
     def __init__(
         self,
         node: NodeMachine,
-        handover: HandoverConfig | None = None,
         trusts: Callable[[str], bool] = lambda address: False,
         controller: str = "",
     ) -> None:
         self.node = node
-        self._handover = handover
         self._service = Service(node, trusts)
         self._controller = controller.encode()
         self._is_open = False
@@ -170,16 +162,13 @@ class ServerMachine:
             decision=work.decision,
             tenant=work.tenant,
             fresh=work.fresh,
-            handed_over=work.handed_over,
         )
         at_s = event.at_s
         node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)
-        if node.identity.tier == "edge":
-            node.counters["from_neighbours"] += task.handed_over
         node.pipeline.accept(task)
         if node.cache.in_use and not task.fresh:
             return [node.cache.inspect(task, work.stage, node.identity.slowdown)]
-        return self._hand_over(task, work.decision, at_s) or node.pipeline.run(task, work.decision, at_s)
+        return node.pipeline.run(task, work.decision, at_s)
 
     def _refuse(self, request_id: int, peer: bytes, work: Work, status: Status, message: str) -> list[Effect]:
         failure = Failure(request_id=work.request_id, client=work.client, attempt=work.attempt, status=status, message=message)
@@ -206,31 +195,7 @@ class ServerMachine:
             return pipeline.fail(task, "bad_input", event.error)
         start, _ = task.hosted.manifest.stage_range(decision, self.node.identity.tier)
         at_s = event.at_s
-        return pipeline.recall(task, decision, start, at_s) or self._hand_over(task, decision, at_s) or pipeline.run(task, decision, at_s)
-
-    def _hand_over(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
-        """Offload this node's stages to the neighbour that is expected to finish them first; empty to compute them here."""
-        if self._handover is None or task.handed_over or at_s >= task.expires_at_s:
-            return []
-        node = self.node
-        manifest = task.hosted.manifest
-        start, stop = manifest.stage_range(decision, node.identity.tier)
-        if start == stop:
-            return []
-        version = task.hosted.version
-        expected_s = node.scheduler.expected_s(task.hosted, decision)
-        there_s = {
-            peer.name: peer.answer_s(task, expected_s, node.speeds[0], node.identity.tenancy.lane(task.tenant), at_s)
-            for peer in node.peers.neighbours
-            if peer.connection.other_version(task.model, version, with_cloud=stop < manifest.end(decision)) is None
-        }
-        name = choose(node.scheduler.expected_wait_s(task.tenant, at_s) + expected_s, there_s, self._handover.margin_s)
-        if name is None:
-            return []
-        node.counters["handed_over"] += 1
-        neighbour = node.peers.by_name[name]
-        neighbour.unreported_s[task.request_id] = expected_s
-        return [neighbour.send(task, decision, start, task.payload, at_s)]
+        return pipeline.recall(task, decision, start, at_s) or pipeline.run(task, decision, at_s)
 
     # ------------------------------------------------------------ answering
 
@@ -244,18 +209,10 @@ class ServerMachine:
                 self.node.counters[f"failed_{effect.status}"] += 1
                 out.append(self._failure(effect))
             elif isinstance(effect, Lost):
-                out += self._act(self._on_lost(effect.task, effect.message, at_s), at_s)
+                out += self._act(self.node.pipeline.fail(effect.task, "peer_lost", effect.message), at_s)  # the device may decide again
             else:
                 out.append(effect)
         return out
-
-    def _on_lost(self, task: Task, message: str, at_s: float) -> list[Effect]:
-        """Take work back from a neighbour. Without the node above, the task fails, and the device may decide it again."""
-        if task.state != "beside" or task.handover is None or task.decision is None:
-            return self.node.pipeline.fail(task, "peer_lost", message)
-        self.node.counters["taken_back"] += 1
-        task.handover.ended_at_s = task.ready_at_s = at_s
-        return self.node.pipeline.run(task, task.decision, at_s)
 
     def _result(self, finished: Finished, at_s: float) -> Send:
         task = finished.task

@@ -34,17 +34,16 @@ class EpisodeStarts:
     def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:
         """Restart the client's emulated links, and forward the start to the node above and to all other reachable peers.
 
-        A start that comes from a neighbour goes to no other, because that neighbour informs them itself.
         Devices that start the same episode together share one measurement of the links, so that a fleet does not fill them with probes.
         """
         client.epoch_s = at_s + start.starts_in_s
-        connections = self._onward(client)
+        connections = self._onward()
         is_measured = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
         passed_on = msgspec.structs.replace(start, client=client.number)
         self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
         if not start.is_guest:
             self._down.forget_jobs()
-        out: list[Instruction] = [_restart_links(client, start.seed, connections)]
+        out: list[Instruction] = [_restart_links(client, start.seed)]
         for connection in connections:
             if is_measured and not connection.estimate.is_current:
                 connection.forget_transfers(client.number)
@@ -57,15 +56,13 @@ class EpisodeStarts:
     def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:
         """Set the client's emulated links to the time at which its episode goes on, and forward the message like a start."""
         client.epoch_s = at_s - resume.elapsed_s
-        connections = self._onward(client)
+        connections = self._onward()
         passed_on = msgspec.structs.replace(resume, client=client.number)
-        return [_restart_links(client, resume.seed, connections), *(connection.control(passed_on) for connection in connections)]
+        return [_restart_links(client, resume.seed), *(connection.control(passed_on) for connection in connections)]
 
-    def _onward(self, client: KnownClient) -> list[Connection]:
+    def _onward(self) -> list[Connection]:
         connections = [self._peers.up] if self._peers.up is not None else []
         connections += [peer.connection for peer in self._peers.further if peer.connection.is_reachable]
-        if not self._down.is_beside(client.peer):
-            connections += [peer.connection for peer in self._peers.neighbours if peer.connection.is_reachable]
         return connections
 
     def started(self, node: bytes, message: EpisodeStarted) -> None:
@@ -104,6 +101,5 @@ class EpisodeStarts:
         ]
 
 
-def _restart_links(client: KnownClient, seed: int, connections: list[Connection]) -> RestartLinks:
-    neighbours = tuple(connection.name for connection in connections if connection.target == "neighbour")
-    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, below=client.peer, neighbours=neighbours)
+def _restart_links(client: KnownClient, seed: int) -> RestartLinks:
+    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, below=client.peer)

@@ -22,8 +22,8 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import seal
 
-Source = Literal["down", "up", "controller", "neighbour"]
-"""Origin or target of a message. `neighbour` is a node of the same tier to which this one may offload work."""
+Source = Literal["down", "up", "controller"]
+"""Origin or target of a message."""
 
 
 class Received(msgspec.Struct, frozen=True, kw_only=True):
@@ -440,8 +440,6 @@ class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
     zero_s: float
     below: bytes
     """The peer through which the client sends."""
-    neighbours: tuple[bytes, ...] = ()
-    """The neighbours that start the episode too."""
 
 
 class CutOff(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,41 +14,14 @@ from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
-State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "beside", "overdue"]
-"""What a task waits for. `ready`: nothing. `above`: the answer of the node above. `beside`: that of a neighbour.
+State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "overdue"]
+"""What a task waits for. `ready`: nothing. `above`: the answer of the node above.
 `overdue`: as `above`, while the device computes the same request too (runtime/node/device/hedging.py)."""
 _WHEREABOUTS: dict[State, str] = {
     "loading": "while it waited on the {} for its model",
     "computing": "on the {}",
     "above": "while the nodes above the {} computed it",
-    "beside": "while a neighbour of the {} computed it",
 }
-_ADDED = ("queue_s", "compute_s", "codec_s", "upstream_s", "sent_bytes", "returned_bytes", "reuse_s", "batch", "load_s")
-"""Fields of a Span that add up if two nodes of a tier handled a request."""
-
-
-@dataclass(slots=True)
-class Handover:
-    """A request's transfer to a neighbour. Times are those of the clock of the node that offloaded it."""
-
-    begun_at_s: float
-    sent_bytes: int
-    ended_at_s: float = 0.0
-    """When the answer arrived or the work was taken back."""
-    returned_bytes: int = 0
-    span: Span | None = None
-    """The neighbour's durations; None if the work was taken back."""
-
-    def added_to(self, own: Span) -> Span:
-        """The span of the whole tier. Its parts still add up to the first node's dwell."""
-        theirs = self.span if self.span is not None else Span()
-        return msgspec.structs.replace(
-            own,
-            **{name: getattr(own, name) + getattr(theirs, name) for name in _ADDED},
-            handover_s=max(0.0, self.ended_at_s - self.begun_at_s - theirs.dwell_s),
-            handover_bytes=(self.sent_bytes, self.returned_bytes),
-            handed_over=self.span is not None,
-        )
 
 
 @dataclass(slots=True)
@@ -69,8 +42,6 @@ class Task:
     tenant: str = ""
     fresh: bool = False
     """Whether caches and filters are skipped for it."""
-    handed_over: bool = False
-    """Whether it came from a neighbour. It is then not offloaded again."""
     payload: Payload = NO_PAYLOAD
     input_bytes: int = 0
     """Size of the payload with which it arrived."""
@@ -117,8 +88,6 @@ class Task:
     """When the answer arrived from above."""
     returned_bytes: int = 0
     upstream_spans: tuple[Span, ...] = ()
-    handover: Handover | None = None
-    """Its transfer to a neighbour, at most one."""
 
     @property
     def model(self) -> str:
@@ -135,8 +104,8 @@ class Task:
         return _WHEREABOUTS.get(self.state, "while it waited on the {}").format(tier)
 
     def span(self, at_s: float) -> Span:
-        """The durations on this node if it answers now, with those of a neighbour that computed the request."""
-        own = Span(
+        """The durations on this node if it answers now."""
+        return Span(
             queue_s=max(0.0, self.started_at_s - self.ready_at_s) if self.started_at_s else 0.0,
             compute_s=max(0.0, self.computed_at_s - self.started_at_s - self.codec_s) if self.computed_at_s else 0.0,
             codec_s=self.codec_s,
@@ -148,7 +117,6 @@ class Task:
             batch=self.batch,
             load_s=self.loaded_at_s - self.wanted_at_s if self.loaded_at_s else 0.0,
         )
-        return own if self.handover is None else self.handover.added_to(own)
 
     def begin_again(self, payload: Payload) -> None:
         """Return to this input, and forget the times of the decision that was lost."""

@@ -28,7 +28,7 @@ TRACE_S = 120.0
 FLOOR_BYTES_PER_S = 1.0
 """Lowest rate, also during outages, so that every transfer ends."""
 
-_LINK_SALT = {"uplink": 1, "wan": 2, "neighbour": 3}
+_LINK_SALT = {"uplink": 1, "wan": 2}
 _DIRECTION_SALT = {"up": 1, "down": 2}
 
 

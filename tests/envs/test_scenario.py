@@ -16,8 +16,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import DataSpec
 from drlctl.runtime.models.datasets import BUILT_IN
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
+from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 
 
@@ -135,8 +134,7 @@ def test_profiles_are_calibrated_without_reuse() -> None:
 
 def test_more_edges_need_no_other_profile() -> None:
     """Scenarios with one and with several edges can use the same profile."""
-    link = LinkConfig(emulated=False)
-    scenario = Scenario(name="any", topology=Topology(num_edges=3, neighbour=link, edge=TierConfig(handover=HandoverConfig())))
+    scenario = Scenario(name="any", topology=Topology(num_edges=3))
     assert scenario.topology_digest() == Scenario(name="any").topology_digest()
     assert calibration_scenario(scenario).topology == Topology()
 

@@ -33,7 +33,6 @@ from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.routes import Routing
@@ -104,14 +103,12 @@ def server_of(
     up: Connection | None,
     down: Downstream,
     *,
-    neighbours: Sequence[Connection] = (),
-    handover: HandoverConfig | None = None,
     trusts: Callable[[str], bool] = lambda address: False,
     controller: str = "",
     **of_node: Any,
 ) -> ServerMachine:
     """An edge or a cloud. `of_node`: options of its NodeMachine."""
-    return ServerMachine(NodeMachine(identity, models, Peers(up, neighbours), down, **of_node), handover, trusts, controller)
+    return ServerMachine(NodeMachine(identity, models, Peers(up), down, **of_node), trusts, controller)
 
 
 def device_of(

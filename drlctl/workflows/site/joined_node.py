@@ -52,7 +52,7 @@ SETTINGS = (
     *ALLOWANCE_KEYS,
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""
-NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("handover", "model_memory_bytes"))
+NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("model_memory_bytes",))
 """Keys among them with which the nodes of a site would not start."""
 
 

@@ -19,7 +19,7 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
-    overheads_s = {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2, "neighbour": overheads.wan_s / 2}
+    overheads_s = {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2}
     upward: dict[str, EmulatedLink] = {}
     for config in constants.configs:
         tier = config.tier
@@ -32,8 +32,8 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
-            node.receivers[peer.connection.target, peer.name] = (other, "down", name.encode())
-            other.receivers["down", name.encode()] = (node, peer.connection.target, peer.name)
+            node.receivers["up", peer.name] = (other, "down", name.encode())
+            other.receivers["down", name.encode()] = (node, "up", peer.name)
     return nodes
 
 

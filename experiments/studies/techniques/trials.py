@@ -1,7 +1,7 @@
 """The experiments of `drlctl study techniques`: each technique off and on, on the same requests.
 
 Compression and early exits run on the device alone, partition and codecs on a split between device and edge.  The split is the one with
-the lowest predicted latency on idle links.  Techniques of a node (caches, filters, batches, tenants, peer offloading) get inputs or loads
+the lowest predicted latency on idle links.  Techniques of a node (caches, filters, batches, tenants, routes) get inputs or loads
 on which they have an effect; off and on get the same ones.
 """
 
@@ -22,9 +22,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Tier
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
-from drlctl.runtime.topology import LinkConfig
-from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.runtime.topology import Topology
 
 REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83
@@ -42,10 +40,8 @@ FLOOD_LOAD = 1.5
 """Load of the edge by another tenant, seconds of work per second; above 1 is overload."""
 BATCHING_LOAD = 1.05
 """Load of the edge by all requests, for batching: slightly more than it can process one by one."""
-HANDOVER_LOAD = 1.3
-"""Load of the device's edge, for peer offloading to an idle edge."""
-BETWEEN_EDGES = LinkConfig(rate=ConstantRate(bytes_per_s=12.5e6), down_rate=ConstantRate(bytes_per_s=12.5e6), delay_s=0.002)
-"""100 Mbit/s over a few kilometres, always emulated."""
+HOME_EDGE_LOAD = 1.3
+"""Load of the device's home edge, beside a route to an idle edge."""
 MAX_BATCH = 8
 MAX_NEIGHBOUR_PER_S = 300.0
 """The highest rate that this process sends without disturbing the nodes on a small host."""
@@ -79,7 +75,7 @@ def technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: 
         *(("small model", "cascade") if is_task else ("partition", "early exit", "confidence exits")),
         *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
         *(f"codec {name}" for name in codecs if name != "identity" and not is_task),
-        *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "hand-over"),
+        *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "routes"),
     )
 
 
@@ -138,7 +134,13 @@ def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techniqu
 
     def technique(name: str, what: str, decision: Decision, inputs: InputsConfig, tier: Tier, **on: object) -> Technique:
         off = replace(bare, workload=replace(bare.workload, inputs=inputs))
-        return _of_tier(name, what, TechniqueTrial(scenario=off, decision=decision), tier, **on)
+        switched = replace(off, topology=replace(off.topology, **{tier: replace(off.topology.tier(tier), **on)}))
+        return Technique(
+            name=name,
+            what=what,
+            off=TechniqueTrial(scenario=off, decision=decision),
+            on=TechniqueTrial(scenario=switched, decision=decision),
+        )
 
     popular = InputsConfig(zipf_exponent=POPULARITY, frames_per_picture=FRAMES_PER_PICTURE)
     noisy = replace(popular, perturbation="noise")
@@ -158,16 +160,18 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
     away = _full_model(cost_model, 0)
     job_s = float(cost_model.mean("edge_s")[cost_model.find(away)])
 
-    def technique(name: str, what: str, per_s: float, num_edges: int = 1, **on: object) -> Technique:
+    def technique(name: str, what: str, per_s: float, off: Topology, on: Topology) -> Technique:
         rate_per_s = min(max(per_s, 1.0), MAX_NEIGHBOUR_PER_S)
-        background = BackgroundConfig(rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, tenant=NEIGHBOUR)
-        topology = scenario.topology.without_reuse().without_sharing()
-        if num_edges > 1:
-            topology = replace(topology, num_edges=num_edges, neighbour=BETWEEN_EDGES)
-        off = replace(scenario, topology=topology, background=background)
-        words = f"{what}; another tenant sends {rate_per_s:.0f} requests/s ({rate_per_s * job_s:.0%} of the edge)"
-        return _of_tier(name, words, TechniqueTrial(scenario=off, decision=away), "edge", **on)
+        busy = replace(scenario, background=BackgroundConfig(rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, tenant=NEIGHBOUR))
+        return Technique(
+            name=name,
+            what=f"{what}; another tenant sends {rate_per_s:.0f} requests/s ({rate_per_s * job_s:.0%} of the edge)",
+            off=TechniqueTrial(scenario=replace(busy, topology=off), decision=away),
+            on=TechniqueTrial(scenario=replace(busy, topology=on), decision=away),
+        )
 
+    plain = scenario.topology.without_reuse().without_sharing()
+    two_edges = replace(plain, num_edges=2)
     own_per_s = scenario.workload.rate_per_s
     tenants = TenancyConfig(tenants=(TenantConfig(name=DEFAULT_TENANT), TenantConfig(name=NEIGHBOUR)))
     return (
@@ -175,24 +179,24 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
             "dynamic batching",
             f"the edge runs up to {MAX_BATCH} equal requests as a batch{', MODELLED' if scenario.topology.edge.emulated else ''}",
             BATCHING_LOAD / job_s - own_per_s,
-            batching=BatchingConfig(max_batch=MAX_BATCH),
+            off=plain,
+            on=replace(plain, edge=replace(plain.edge, batching=BatchingConfig(max_batch=MAX_BATCH))),
         ),
-        technique("multi-tenancy", "the edge has fair queueing for two tenants in place of one queue", FLOOD_LOAD / job_s, tenancy=tenants),
         technique(
-            "hand-over",
-            "the edge sends work to an idle edge over an EMULATED link",
-            HANDOVER_LOAD / job_s - own_per_s,
-            num_edges=2,
-            handover=HandoverConfig(),
+            "multi-tenancy",
+            "the edge has fair queueing for two tenants in place of one queue",
+            FLOOD_LOAD / job_s,
+            off=plain,
+            on=replace(plain, edge=replace(plain.edge, tenancy=tenants)),
+        ),
+        technique(
+            "routes",
+            "the device chooses between its busy edge and an idle one",
+            HOME_EDGE_LOAD / job_s - own_per_s,
+            off=two_edges,
+            on=replace(two_edges, routing="price"),
         ),
     )
-
-
-def _of_tier(name: str, what: str, off: TechniqueTrial, tier: Tier, **on: object) -> Technique:
-    """The technique that is switched on by these keys of a tier."""
-    topology = off.scenario.topology
-    switched = replace(topology, **{tier: replace(topology.tier(tier), **on)})
-    return Technique(name=name, what=what, off=off, on=replace(off, scenario=replace(off.scenario, topology=switched)))
 
 
 def _on_device(cost_model: CostModel) -> Decision:

@@ -150,8 +150,6 @@ class Outcomes:
             reused_at=task.reused_at,
             tenant=task.tenant,
             batch=(task.batch, edge.batch, cloud.batch),
-            handed_over=edge.handed_over,
-            handover_bytes=edge.handover_bytes,
             route=request.sent_to if task.handed_at_s else "",
             next_version=next_version,
         )
@@ -195,14 +193,13 @@ def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> 
         transfer_s=(marks["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
         postprocess_s=marks["postprocess"],
         reuse_s=(task.reuse_s, edge.reuse_s, cloud.reuse_s),
-        handover_s=edge.handover_s,
         load_s=(marks["load"], edge.load_s, cloud.load_s),
     )
 
 
 def _rest_s(span: Span) -> float:
     """The part of a node's dwell outside all other parts: handling messages."""
-    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s + span.load_s + span.handover_s
+    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s + span.load_s
     return span.dwell_s - known_s
 
 

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
-from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send, Source
+from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
@@ -34,14 +34,12 @@ class Connection:
         self,
         period_s: float,
         timeout_s: float,
-        target: Source = "up",
         name: bytes = b"",
         bytes_of: BytesOf = sealed_bytes,
         sender: str | None = None,
     ) -> None:
         """`sender`: as in Ping."""
         self._sender = sender
-        self.target: Source = target
         self.name = name
         self.estimate = LinkEstimate()
         self.heartbeat = Heartbeat(period_s, timeout_s)
@@ -77,7 +75,7 @@ class Connection:
 
     def leading_to(self, name: bytes) -> Connection:
         """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
-        connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, self.target, name, self._bytes_of, self._sender)
+        connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, name, self._bytes_of, self._sender)
         connection._sequence = self._sequence
         return connection
 
@@ -105,7 +103,7 @@ class Connection:
         size = self._bytes_of(message, payload)
         self.expect_ack(request_id, size, at_s)
         return Send(
-            target=self.target,
+            target="up",
             peer=self.name,
             message=message,
             payload=payload,
@@ -116,7 +114,7 @@ class Connection:
 
     def control(self, message: Message) -> Send:
         """Send a message without a payload."""
-        return Send(target=self.target, peer=self.name, message=message)
+        return Send(target="up", peer=self.name, message=message)
 
     def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float) -> None:
         """A payload is on the link."""
@@ -177,12 +175,12 @@ class Connection:
             del self._pinged[next(iter(self._pinged))]
         self._sequence += 1
         self._pinged[self._sequence] = (at_s, not self._transfers)
-        return self.control(Ping(sequence=self._sequence, beside=self.target == "neighbour", sender=self._sender))
+        return self.control(Ping(sequence=self._sequence, sender=self._sender))
 
     def probe(self, at_s: float) -> Send:
         """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
         self._sequence += 1
-        ping = Ping(sequence=self._sequence, beside=self.target == "neighbour")
+        ping = Ping(sequence=self._sequence)
         return self.payload(-self._sequence, ping, PROBE, at_s)
 
     # ------------------------------------------------------------ receiving

@@ -21,7 +21,6 @@ FORGOTTEN_AFTER_S = 300.0
 
 @dataclass(slots=True)
 class _Node:
-    beside: bool
     pinged_at_s: float
     counted_at_s: float
     counted_s: float
@@ -35,7 +34,7 @@ class _Node:
 
 
 class Downstream:
-    """Sends answers to the nodes below, to neighbours and to clients. Its methods return Send instructions."""
+    """Sends answers to the nodes below and to clients. Its methods return Send instructions."""
 
     def __init__(self, bytes_of: BytesOf = sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
@@ -47,17 +46,15 @@ class Downstream:
         """Those of all nodes."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
 
-    def is_node(self, peer: bytes, at_s: float, beside: bool = False) -> None:
-        """Register a peer that sent a ping as a node. `beside`: a neighbour of the same tier."""
+    def is_node(self, peer: bytes, at_s: float) -> None:
+        """Register a peer that sent a ping as a node."""
         known = self._nodes.get(peer)
         if known is not None:
             known.pinged_at_s = at_s
             return
         # nodes that reconnect have new ids, so old ones would accumulate
         self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
-        self._nodes[peer] = _Node(
-            beside, pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s, jobs=RecentJobs(self.jobs.memory_s)
-        )
+        self._nodes[peer] = _Node(pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s, jobs=RecentJobs(self.jobs.memory_s))
 
     def count_work(self, peer: bytes, work_s: float, backlog_s: float, at_s: float) -> None:
         """A node or a client has offered work of this expected duration, which finds this backlog."""
@@ -73,10 +70,9 @@ class Downstream:
         return contention.others_share(self.jobs, self._nodes[peer].jobs, at_s)
 
     def num_others(self, peer: bytes, at_s: float) -> int:
-        """Count a registered node that has sent a heartbeat, and return the value for its Pong. Neighbours do not count."""
+        """Count a registered node that has sent a heartbeat, and return the value for its Pong."""
         node = self._nodes[peer]
-        if not node.beside:
-            node.window = contention.count_node(self._count, node.window, at_s)
+        node.window = contention.count_node(self._count, node.window, at_s)
         return contention.num_others(self._count)
 
     def forget_jobs(self) -> None:
@@ -115,11 +111,7 @@ class Downstream:
     @property
     def below(self) -> list[bytes]:
         """The nodes of the tier below. Some may have gone."""
-        return [peer for peer, node in self._nodes.items() if not node.beside]
-
-    def is_beside(self, peer: bytes) -> bool:
-        """Whether the peer is a node of the same tier."""
-        return peer in self._nodes and self._nodes[peer].beside
+        return list(self._nodes)
 
     def control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
         """Send a message without a payload. `request_id`: local id of the request that it is about."""

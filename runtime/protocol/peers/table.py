@@ -2,24 +2,19 @@
 
 A device's peers are its edges. One of them is its home edge, the node above. It keeps the others ready (edge_choice.py), or uses them as
 further routes (runtime/routes.py).
-An edge's peers are the cloud, which is the node above, and its neighbours (handover.py). The cloud has none.
+An edge's only peer is the cloud. The cloud has none.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Offer, Pong, Result, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, client_of, local_id, request_id_of
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.handover import expected_wait_s
-from drlctl.runtime.protocol.task import Handover, Task
-from drlctl.runtime.routes import finish_s, leg_of
+from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
-from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
 
 MAX_ABANDONED = 4096
 """Ids that are remembered: four times the largest `max_in_flight`."""
@@ -36,11 +31,6 @@ class Peer:
     abandoned: dict[int, int] = field(default_factory=dict)
     """Local id -> how often this node has stopped waiting for a request with it. Clients may use an id again."""
     breakers: Breakers = field(default_factory=Breakers)
-
-    unreported_s: dict[int, float] = field(default_factory=dict)
-    """Of a neighbour: expected seconds of the requests that its latest report does not include."""
-    acknowledged: set[int] = field(default_factory=set)
-    """Those of them that the next report includes, because it comes over the same connection as their acknowledgements."""
 
     is_trusted: bool = True
     """Whether a device may connect to this edge. The following fields are also those of a device's edges."""
@@ -69,11 +59,6 @@ class Peer:
         return self.offer.name if self.offer is not None and not self.has_namesake else self.name.decode()
 
     @property
-    def is_neighbour(self) -> bool:
-        """Whether it belongs to the same tier as this node."""
-        return self.connection.target == "neighbour"
-
-    @property
     def successor(self) -> bytes:
         """Address of the edge to which its service has moved; empty for none."""
         return (self.offer.moved_to or "").encode() if self.offer is not None else b""
@@ -88,21 +73,16 @@ class Peer:
             budget_s=self.connection.budget_s(payload, task.expires_at_s, at_s),
             tenant=task.tenant,
             fresh=task.fresh,
-            handed_over=task.handed_over or self.is_neighbour,
             version=task.hosted.version,
             attempt=self.abandoned.get(task.request_id, 0),
         )
         send = self.connection.payload(task.request_id, work, payload, at_s)
         self.held[task.request_id] = task
         self.num_sent += 1
-        if self.is_neighbour:  # the task keeps its payload, because this node may take the work back
-            task.state = "beside"
-            task.handover = Handover(begun_at_s=at_s, sent_bytes=send.num_bytes)
-        else:
-            task.state = "above"
-            task.handed_at_s = at_s
-            task.sent_bytes = send.num_bytes
-            task.payload = NO_PAYLOAD
+        task.state = "above"
+        task.handed_at_s = at_s
+        task.sent_bytes = send.num_bytes
+        task.payload = NO_PAYLOAD
         return send
 
     def answered(self, answer: Result | Failure) -> Task | None:
@@ -119,50 +99,29 @@ class Peer:
 
     def release(self, request_id: int) -> Task | None:
         """Stop waiting for its answer. Returns the request; None if the peer does not have it."""
-        task = self.held.pop(request_id, None)
-        if task is not None and self.is_neighbour:
-            self.unreported_s.pop(request_id, None)
-            self.acknowledged.discard(request_id)
-            self.connection.forget(request_id)
-        return task
+        return self.held.pop(request_id, None)
 
     def on_ack(self, ack: Ack, at_s: float) -> None:
         """It has received a payload."""
-        request_id = local_id(ack.client, ack.request_id)
-        if request_id in self.unreported_s:
-            self.acknowledged.add(request_id)
-        self.connection.on_ack(request_id, at_s, None if self.is_neighbour else ack.queue)
+        self.connection.on_ack(local_id(ack.client, ack.request_id), at_s, ack.queue)
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """A report arrived. True if it answers a probe."""
-        while self.acknowledged:
-            del self.unreported_s[self.acknowledged.pop()]
         self.breakers.reported(pong.nodes, at_s)
         return self.connection.on_pong(pong, at_s)
-
-    def answer_s(self, task: Task, expected_s: float, own: NodeTelemetry, tenant: str, at_s: float) -> float:
-        """Expected seconds until its answer to work that takes this node `expected_s`; infinite if it is unreachable. `own`: its report."""
-        reports = self.connection.telemetry(at_s)
-        if not reports:
-            return math.inf
-        link = self.connection.link_views(at_s, self.connection.outstanding_bytes)[0]
-        wait_s = expected_wait_s(reports[0], tenant) + math.fsum(self.unreported_s.values()) / reports[0].cores
-        leg = leg_of(link, wait_s, reports[0].time_factor_to(own, task.hosted.version) / own.time_factor)
-        return finish_s(leg, 0.0, num_bytes(task.payload.frames) + HEADER_BYTES, expected_s) + leg.delay_s
 
 
 class Peers:
     """The peers of one node."""
 
-    def __init__(self, up: Connection | None = None, neighbours: Iterable[Connection] = ()) -> None:
+    def __init__(self, up: Connection | None = None) -> None:
         self.above = Peer(up) if up is not None else None
         """The peer that gets the stages of the next tier; None on the topmost node."""
         self.up = up
         """Its connection."""
         self.further: list[Peer] = []
         """The other edges to which a device sends requests."""
-        self.neighbours = [Peer(connection) for connection in neighbours]
-        self.active = [peer for peer in (self.above, *self.neighbours) if peer is not None]
+        self.active = self.routes
         """The peers that get heartbeats: these, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
 

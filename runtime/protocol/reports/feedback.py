@@ -60,7 +60,7 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
     """The short form of an outcome."""
     parts = outcome.breakdown
     latency_s, deadline_s, energy_joules = _amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules))
-    is_special = outcome.reused != "no" or max(outcome.batch) > 1 or outcome.handed_over or any(parts.load_s)
+    is_special = outcome.reused != "no" or max(outcome.batch) > 1 or any(parts.load_s)
     return Ended(
         request_id=request_id,
         status=outcome.status,

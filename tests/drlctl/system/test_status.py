@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, NodeTelemetry, StatusReport
+from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, StatusReport
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.status import Questions, Silent, SystemStatus, recent, status_of
 from drlctl.system.status_screen import print_status
@@ -102,14 +102,12 @@ def test_a_controller_answers_and_a_missing_process_is_named(bundle_path: Path) 
 
 
 def test_other_versions_of_a_model_are_problems() -> None:
-    """Of a further edge, a neighbour and the controller's bundle."""
+    """Of a further edge and the controller's bundle."""
     other = {"tiny": "old"}
     device = replace(make_device().status(0, 0.7), edges=(EdgeView(address="tcp://far:1", name="far", state="refused", versions=other),))
-    edge = replace(make_node().status(0, 0.7), neighbours=(NodeTelemetry(tier="edge", versions=other),))
-    problems = status_of({"device": device, "edge": edge, "controller": replace(CONTROLLER, model_version="old")}).problems
+    problems = status_of({"device": device, "controller": replace(CONTROLLER, model_version="old")}).problems
     own = tiny_manifest().version
     assert [problem.partition(";")[0] for problem in problems] == [
         f"device does not use the edge 'far': it has version old of tiny, expected {own}",
         f"the controller decides for version old of tiny, but device has {own}",
-        f"edge does not use a neighbour: it has version old of tiny, expected {own}",
     ]

@@ -468,7 +468,7 @@ def test_other_machines_are_predicted_like_a_cost_model_of_theirs(files: bool) -
 
 
 def test_it_equals_the_time_of_a_route() -> None:
-    """Rules that choose a route or a neighbour use `finish_s`, which knows no overheads."""
+    """Rules that choose a route use `finish_s`, which knows no overheads."""
     model = msgspec.structs.replace(MODEL, overheads=Overheads(base_s=0.0, uplink_s=0.0, wan_s=0.0), result_bytes=0.0)
     raw = sample_states(model, 20, np.random.default_rng(2))
     raw.machines = np.tile([[1.5], [1], [0], [0]], 20)

@@ -20,7 +20,6 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Overheads
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 from tests.envs.busy import busy_scenario, without_admission
@@ -57,18 +56,6 @@ def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     assert done.all()
     assert set(infos) >= {"num_ended", "num_answered", "final_obs"}
     assert observation["state"].shape[0] == len(reward) == 2
-
-
-@pytest.mark.slow
-def test_peer_offloading_needs_several_edges() -> None:
-    """Peer offloading needs the event-driven simulator only if there are several edges."""
-    scenario = busy_scenario(20)
-    several = msgspec.structs.replace(scenario.topology, num_edges=2)
-    alone = msgspec.structs.replace(scenario, topology=several)
-    assert simulator_class(alone) is VectorSim
-    edge = msgspec.structs.replace(scenario.topology.edge, handover=HandoverConfig())
-    two = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge, num_edges=2))
-    assert simulator_class(two) is EventSim
 
 
 def test_radio_states_do_not_need_events() -> None:

@@ -15,13 +15,11 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
+from drlctl.runtime.topology import TierConfig, Topology
 
 WATCHED = WorkloadConfig(inputs=InputsConfig(stream="camera"))
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))
 NEIGHBOURS = BackgroundConfig(rate_per_s=5.0)
-HANDING = TierConfig(handover=HandoverConfig())
 
 BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(device=TierConfig(cache=CacheConfig()))}, "device.cache"),
@@ -33,13 +31,11 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(cloud=TierConfig(batching=BatchingConfig(max_batch=2)))}, "cloud.batching"),
     ({"topology": Topology(device=TierConfig(max_waiting=8))}, "device.max_waiting"),
     ({"topology": Topology(edge=TierConfig(max_waiting=40)), "background": NEIGHBOURS}, "edge.max_waiting"),
-    ({"topology": Topology(edge=HANDING, num_edges=2, neighbour=LinkConfig())}, "edge.handover"),
     ({"topology": Topology(edge=TierConfig(model_memory_bytes=1))}, "edge.model_memory_bytes"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(distribute=True)}, "distribute"),
-    ({"topology": Topology(edge=HANDING, num_edges=2)}, "neighbour"),
     ({"workload": WorkloadConfig(inputs=InputsConfig(perturbation="noise"))}, "workload.inputs.perturbation"),
     ({"techniques": Techniques(codecs=("identity", "int8"))}, "techniques.codecs"),
 )

@@ -313,22 +313,6 @@ def test_records_say_what_was_reused() -> None:
         assert {record.simulated_status for record in evaluated.records} == {"ok"}
 
 
-def test_records_say_what_was_offloaded() -> None:
-    """Records of offloaded requests have the transferred bytes, and no predicted latency."""
-
-    class Sharing(QueueSystem):
-        """Every answer comes from another edge."""
-
-        def _ended(self, now_s: float) -> tuple[Outcome, ...]:
-            ended = super()._ended(now_s)
-            return tuple(msgspec.structs.replace(outcome, handed_over=True, handover_bytes=(9, 7)) for outcome in ended)
-
-    sources = RecordSources(forecast=lambda observation, decision: 1.0, replayer=QueueSystem(SCENARIO))
-    evaluated = evaluate(SCENARIO, lambda: Sharing(SCENARIO), {"split": Fixed("s", SPLIT)}, (1,), sources=sources)
-    assert {(record.handed_over, record.handover_bytes) for record in evaluated.records} == {(True, (9, 7))}
-    assert {(record.predicted_latency_s, record.simulated_status) for record in evaluated.records} == {(None, "ok")}
-
-
 def test_the_cost_models_own_forecast() -> None:
     """The forecast is the cost model's latency for an idle system, and None for unknown decisions."""
     scenario = make_scenario()

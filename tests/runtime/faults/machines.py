@@ -46,7 +46,6 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
@@ -56,14 +55,13 @@ from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity, server_of, tiny_manifest
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
-NEIGHBOUR = b"tcp://neighbour:1"
 EDGES = ("tcp://a:1", "tcp://b:1")
 WEIGHTS = np.zeros(100, np.float32)
 
 
 def upstream(address: str = "") -> Connection:
     """A connection to the node above."""
-    return Connection(PERIOD_S, TIMEOUT_S, "up", address.encode())
+    return Connection(PERIOD_S, TIMEOUT_S, address.encode())
 
 
 def cloud(*, reuses: bool = False) -> Machine:
@@ -72,16 +70,14 @@ def cloud(*, reuses: bool = False) -> Machine:
     return server_of(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(), cache=cache)
 
 
-def edge(*, neighbours: tuple[bytes, ...] = (NEIGHBOUR,), reuses: bool = False, instance: str = "") -> ServerMachine:
-    """An edge that offloads work to neighbours."""
+def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
+    """An edge. `reuses`: with a result cache."""
     return server_of(
         msgspec.structs.replace(make_identity("edge", max_waiting=64), instance=instance),
         HostedModels([tiny_manifest()]),
         upstream(),
         Downstream(),
         cache=CacheConfig() if reuses else None,
-        neighbours=[Connection(PERIOD_S, TIMEOUT_S, "neighbour", name) for name in neighbours],
-        handover=HandoverConfig(),
         trusts=EDGES.__contains__,
     )
 

@@ -28,8 +28,8 @@ CLIENT = b"client"
 DEVICE, EDGE, OTHER, CLOUD = "device", "edge", "other edge", "cloud"
 MAKERS: dict[str, Callable[[], Machine]] = {
     DEVICE: machines.device,
-    EDGE: lambda: machines.edge(neighbours=(OTHER.encode(),)),
-    OTHER: lambda: machines.edge(neighbours=(EDGE.encode(),)),
+    EDGE: machines.edge,
+    OTHER: machines.edge,
     CLOUD: machines.cloud,
 }
 ABOVE = {DEVICE: EDGE, EDGE: CLOUD, OTHER: CLOUD}
@@ -163,11 +163,7 @@ class Network:
         """The receiver, and the sender as the receiver sees it."""
         if send.target == "up":
             return self.processes[ABOVE[sender.name]], "down", sender.peer
-        if send.target == "neighbour":
-            return self.processes[send.peer.decode()], "down", b"beside " + sender.peer
-        beside = send.peer.startswith(b"beside ")
-        receiver = next((one for one in self.processes.values() if one.peer == send.peer.removeprefix(b"beside ")), None)
-        return receiver, "neighbour" if beside else "up", sender.name.encode() if beside else b""
+        return next((one for one in self.processes.values() if one.peer == send.peer), None), "up", b""
 
     def _deliver(self, target: Process, source: Source, peer: bytes, frames: list[Frame]) -> None:
         message, payload = unseal([bytes(frame) for frame in frames])

@@ -14,13 +14,13 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
-from tests.runtime.faults.machines import CONTROLLER, EDGES, NEIGHBOUR, Worker, every_machine
+from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine
 from tests.runtime.faults.messages import TYPES, mutated, random_message
 from tests.runtime.faults.seeds import seeds
 
 MESSAGES = 300
 """Messages that one machine gets. Each seed is a new machine of each kind."""
-SENDERS = [("down", b"a"), ("down", b"b"), ("up", b""), ("controller", CONTROLLER), ("neighbour", NEIGHBOUR)]
+SENDERS = [("down", b"a"), ("down", b"b"), ("up", b""), ("controller", CONTROLLER)]
 
 
 class Host:
@@ -76,8 +76,6 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             except (MalformedMessage, OverflowError):
                 continue
             source, peer = rng.choice(SENDERS)
-            if source == "neighbour" and machine.node.identity.tier != "edge":
-                continue
             if EDGES[0].encode() in machine.node.peers.by_name and (source == "up" or isinstance(message, Offer)):
                 source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))

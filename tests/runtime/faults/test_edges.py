@@ -41,7 +41,7 @@ class Edges(Network):
     def make(self, name: str) -> Machine:
         if name == DEVICE:
             return machines.device(listed=self._listed, trusts=self.trusted.__contains__, routing=self._routing)
-        return machines.edge(neighbours=(), instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
+        return machines.edge(instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
 
     def _connect(self) -> None:
         """Open and close the device's connections, as its sockets do."""

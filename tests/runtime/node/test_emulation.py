@@ -22,11 +22,11 @@ def link(bytes_per_s: float, delay_s: float) -> LinkConfig:
 
 
 def edge_links(wan_bytes_per_s: float = 1e4) -> EmulatedLinks:
-    """An edge that two devices and a neighbour have pinged."""
-    topology = Topology(uplink=link(1e4, 0.01), wan=link(wan_bytes_per_s, 0.02), neighbour=link(1e4, 0.03), num_edges=2)
+    """An edge that two devices have pinged."""
+    topology = Topology(uplink=link(1e4, 0.01), wan=link(wan_bytes_per_s, 0.02))
     links = EmulatedLinks(NodeConfig(name="edge", tier="edge", topology=topology))
-    for peer in (b"device", b"device-1", b"edge-1"):
-        links.received(received(Ping(sequence=1, beside=peer == b"edge-1"), at_s=0.5, peer=peer))
+    for peer in (b"device", b"device-1"):
+        links.received(received(Ping(sequence=1), at_s=0.5, peer=peer))
     return links
 
 
@@ -36,8 +36,8 @@ def send(target: Source, peer: bytes = b"", num_bytes: int = 0, client: int = 0)
 
 def test_each_peer_has_the_link_of_its_kind_and_clients_have_none() -> None:
     links = edge_links()
-    arrivals_s = [links.arrives_at_s(send("down", peer), 1.0) for peer in (b"device", b"edge-1", b"client")]
-    assert arrivals_s == pytest.approx([1.01, 1.03, 1.0])
+    arrivals_s = [links.arrives_at_s(send("down", peer), 1.0) for peer in (b"device", b"client")]
+    assert arrivals_s == pytest.approx([1.01, 1.0])
     assert links.arrives_at_s(send("controller"), 1.0) == 1.0
 
 

@@ -16,7 +16,6 @@ from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received,
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.handover import expected_wait_s
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from tests.runtime import protocol_helpers as make
@@ -181,15 +180,6 @@ def test_the_least_time_above_by_hand() -> None:
     assert scheduler.time_above_s(tiny, decision((1, 2)), up) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
     assert scheduler.time_above_s(tiny, decision((0, 3)), up) == pytest.approx(1.5 * 0.031 + 0.01)
     assert scheduler.time_above_s(tiny, decision((3, 3)), up) == 0.0
-
-
-def test_expected_wait_includes_other_tenants() -> None:
-    """The expected wait includes as much of another tenant's work as the tenant has itself."""
-    lanes = (TenantBacklog(tenant="a", num_waiting=9, backlog_s=1.0), TenantBacklog(tenant="b", num_waiting=1, backlog_s=0.1))
-    node = NodeTelemetry(tier="cloud", backlog_s=1.3, tenants=lanes)
-    assert expected_wait_s(node, "b") == pytest.approx(0.4)
-    assert expected_wait_s(node, "a") == pytest.approx(1.3)
-    assert expected_wait_s(node, "") == pytest.approx(1.3)
 
 
 def test_telemetry_of_tenants_passes_through() -> None:

@@ -9,7 +9,6 @@ from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModel
-from tests.runtime.protocol.peers.test_handover import LEFT, RIGHT, beside, busy_edge, given_to
 from tests.runtime.protocol_helpers import decision, image, make_device, make_node, received, runs, sent, submit, tiny_manifest, work
 
 OWN = tiny_manifest().version
@@ -92,14 +91,6 @@ def test_the_device_answers_if_the_edge_has_restarted_with_another_version() -> 
     assert isinstance(given, Work)
     refused = refusal(make_node().handle(received(replace(given, version=OTHER), [image()], at_s=1.0)))
     assert runs(device.handle(received(refused, at_s=1.01, source="up")))
-
-
-def test_work_is_handed_over_only_to_the_same_version() -> None:
-    edge = busy_edge(LEFT, RIGHT)
-    edge.handle(beside(pong({"edge": OTHER}), LEFT, 1.0))
-    edge.handle(beside(pong({"edge": OWN, "cloud": OTHER}), RIGHT, 1.0))
-    assert given_to(edge.handle(work(1, 1.0, (0, 2), 0))) == []
-    assert given_to(edge.handle(work(2, 1.0, (0, 3), 0))) == [(RIGHT, 2)]
 
 
 def test_a_client_of_another_version_is_refused() -> None:

@@ -23,26 +23,18 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
 from drlctl.runtime.protocol.events import Connect, Event, Instruction, Received, RestartLinks, Send
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.handover import HandoverConfig
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,
     decision,
     features,
-    hear_from_above,
     make_device,
-    make_identity,
     make_node,
     received,
     runs,
     sent,
-    server_of,
     submit,
     tick,
-    tiny_manifest,
     work,
 )
 
@@ -202,22 +194,6 @@ def test_upstream_nodes_distinguish_equal_ids() -> None:
         answer = Failure(request_id=7, client=message.client, status="internal", message="no")
         out = edge.handle(received(answer, at_s=1.1, source="up"))
         assert messages_to(out, peer) == [Failure(request_id=7, status="internal", message="no")]
-
-
-def test_neighbours_distinguish_equal_ids() -> None:
-    """Neighbours distinguish requests of two clients with the same id."""
-    neighbour = Connection(0.1, 1.0, "neighbour", b"edge-1")
-    up = Connection(period_s=0.1, timeout_s=1.0)
-    models = HostedModels([tiny_manifest()])
-    edge: Machine = server_of(make_identity("edge"), models, up, Downstream(), neighbours=[neighbour], handover=HandoverConfig())
-    hear_from_above(edge, 0.9)
-    edge.handle(received(pong_of(edge), at_s=0.9, source="neighbour", peer=b"edge-1"))
-    (run,) = runs(edge.handle(work(7, 1.0, (0, 3), 0, peer=A)))
-    (handed,) = [message for message in sent(edge.handle(work(7, 1.0, (0, 3), 0, peer=B)), "neighbour") if isinstance(message, Work)]
-    answer = Result(request_id=7, client=handed.client, exit=1, spans=(Span(),))
-    out = edge.handle(received(answer, [LOGITS], at_s=1.01, source="neighbour", peer=b"edge-1"))
-    assert ([type(message) for message in messages_to(out, B)], messages_to(out, A)) == ([Result], [])
-    assert [type(message) for message in messages_to(edge.handle(computed(run.request_id, 1.0, 1.1, [LOGITS])), A)] == [Result]
 
 
 def pong_of(node: Machine) -> object:

@@ -35,7 +35,7 @@ def _tier(tier: str, *others: str) -> list[_Segment]:
 _PATH = (
     *_tier("device", "client", "preprocess", "decision", "postprocess"),
     _Segment("uplink", "computing, sending", ("transfer uplink",)),
-    *_tier("edge", "handover"),
+    *_tier("edge"),
     _Segment("wan", "computing, sending", ("transfer wan",)),
     *_tier("cloud"),
 )

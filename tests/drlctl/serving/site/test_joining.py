@@ -286,7 +286,7 @@ def test_a_controller_cannot_make_a_machine_name_files_or_networks(tmp_path: Pat
         node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
 
 
-@pytest.mark.parametrize("setting", ["edge.handover.margin_s=1", "cloud.model_memory_bytes=1000"])
+@pytest.mark.parametrize("setting", ["cloud.model_memory_bytes=1000"])
 def test_a_site_keeps_no_setting_with_which_a_node_would_not_start(site: Site, setting: str) -> None:
     with pytest.raises(InvalidConfig, match="a site cannot have"):
         prepare_site(site.folder, settings=[f"topology.{setting}"])

@@ -131,13 +131,15 @@ def test_a_lost_episode_takes_its_block_from_both_settings(cost_model: CostModel
 def test_shared_edges_have_background_load(cost_model: CostModel) -> None:
     """Techniques for shared edges run with the same background load, off and on."""
     shown = {technique.name: technique for technique in sharing_techniques(make_fixed_scenario(), cost_model)}
-    assert set(shown) == {"dynamic batching", "multi-tenancy", "hand-over"}
+    assert set(shown) == {"dynamic batching", "multi-tenancy", "routes"}
     for technique in shown.values():
         off, on = technique.off.scenario, technique.on.scenario
         assert (off.background, off.workload, technique.off.decision) == (on.background, on.workload, technique.on.decision)
-        assert event_driven_features(on)
         assert not event_driven_features(off)
-        assert msgspec.structs.replace(on.topology, edge=off.topology.edge) == off.topology
+        assert on.topology != off.topology
+        assert msgspec.structs.replace(on.topology, edge=off.topology.edge, routing=None) == off.topology
+    routes = shown["routes"]
+    assert [trial.scenario.topology.servers_of("device", 0) for trial in (routes.off, routes.on)] == [("edge",), ("edge", "edge-1")]
     flood = shown["multi-tenancy"].on.scenario
     assert flood.background.tenant in {tenant.name for tenant in flood.topology.edge.tenancy.tenants}
     job_s = cost_model.mean("edge_s")[cost_model.find(shown["multi-tenancy"].on.decision)]

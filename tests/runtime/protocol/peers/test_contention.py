@@ -39,11 +39,10 @@ def test_own_jobs_and_those_of_clients_are_no_contention() -> None:
 
 
 def test_a_node_is_told_how_many_others_send_heartbeats() -> None:
-    """A window is 0.2 s.  A node counts once in it, a neighbour never, and a silent node until the end of the next."""
+    """A window is 0.2 s.  A node counts once in it, and a silent node until the end of the next."""
     down = serving()
-    down.is_node(b"neighbour", 0.0, beside=True)
-    heartbeats = [(b"a", 1.01), (b"a", 1.05), (b"neighbour", 1.06), (b"b", 1.1), (b"a", 1.25), (b"a", 1.45)]
-    assert [down.num_others(*heartbeat) for heartbeat in heartbeats] == [0, 0, 0, 1, 1, 0]
+    heartbeats = [(b"a", 1.01), (b"a", 1.05), (b"b", 1.1), (b"a", 1.25), (b"a", 1.45)]
+    assert [down.num_others(*heartbeat) for heartbeat in heartbeats] == [0, 0, 1, 1, 0]
 
 
 def test_an_episode_begins_without_the_jobs_of_the_last() -> None:
