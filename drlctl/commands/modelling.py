@@ -191,8 +191,8 @@ def build_command(
 ) -> None:
     """Build a model, on your own data if you like.
 
-    The network is trained, compressed, cut into stages and measured.  Without --data a model of the zoo is built as it is.  With --weights,
-    the network is fine-tuned with a new last layer for your classes.
+    The network is trained, compressed, cut into stages and measured.  Without --data, one of your models is built again, and one of the
+    zoo if it is not built yet.  With --weights, the network is fine-tuned with a new last layer for your classes.
 
     With --exits, a request leaves at the first exit whose answer is confident enough.  The thresholds are calibrated on the validation
     split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.

@@ -1,42 +1,49 @@
 """Find models, or build them.
 
+The name of a user's model points to a built folder (registry.py), and only a command builds another one.  A model of the zoo is built
+at its first use, and again after its specification, ZOO_VERSION or the release of drlctl has changed.
+
 The code that builds is imported only if a model must be built, because that takes seconds, and torch may not be installed.
 """
 
 from __future__ import annotations
 
 import hashlib
+import shutil
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from drlctl.runtime.artifacts.store import manifest_file
-from drlctl.runtime.errors import InvalidConfig, InvalidInput
+import msgspec
+
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, UnknownModel
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import cache_dir, models_dir
+from drlctl.runtime.files import models_dir
+from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.models.added.fitted_spec import fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
-from drlctl.runtime.models.folders import cached_models, ensure_folder, folder_in, is_whole
-from drlctl.runtime.models.recipes import RECIPES
+from drlctl.runtime.models.folders import TRAINED_NAME, cached_models, ensure_folder, folder_in, is_whole, write_new_folder
 from drlctl.runtime.models.registry import add_folder, check_name, find_folder, find_spec, known_spec, register
-from drlctl.runtime.models.spec.identity import content_key, weights_key
-from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ZOO_VERSION, ModelSpec
 from drlctl.runtime.progress import Progress, silent
 
 
 def ensure_model(name: str, cache: Path | None = None, progress: Progress | None = None) -> Path:
-    """The directory of a model, which is built first if there is none.
+    """The directory of a model.  One of the zoo is built first if there is none.
 
     `cache`: a folder for all models; default: `cache_dir()` for the zoo's, and `models_dir()` for the user's own.
     `progress` is called with the name of a phase and the completed share, 0..1.  If several processes need the same model, one builds it
-    and the others wait.  Raises like `find_model`, and MissingExtra if a PyTorch network must be built without the `train` extra.
+    and the others wait.  Raises UnknownModel, and MissingExtra if a PyTorch network must be built without the `train` extra.
     """
     directory = find_model(name, cache)
     if directory is not None:
         return directory
-    build = build_spec if name in ZOO else build_own
-    return build(find_spec(name, cache), cache, progress)
+    if name not in ZOO:
+        raise UnknownModel(f"the folder of {name!r} is gone; `drlctl models build {name}` builds it again")
+    directory = _locate_in_zoo(name, cache)
+    ensure_folder(directory, partial(_write, ZOO[name], None, progress or silent))
+    return directory
 
 
 def ensure_models(names: Sequence[str], progress: Progress | None = None) -> tuple[Path, ...]:
@@ -54,9 +61,13 @@ def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
     return ensure_model(name, progress=progress)
 
 
-def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None) -> Path:
-    """The directory in the cache of the model of a specification, as for `ensure_model`.  It need not be registered."""
-    return _ensure_in(cached_models(cache), spec, cache, progress)
+def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None, *, earlier: Path | None = None) -> Path:
+    """Build a model into a new directory beside the user's models.  No name points to it yet.
+
+    `earlier`: the directory of a build of the same network, whose trained weights are used again.
+    Raises InvalidModel, InvalidDataset, InvalidConfig and MissingExtra.
+    """
+    return write_new_folder(models_dir(cache), spec.name, partial(_write, spec, earlier, progress or silent))
 
 
 def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None) -> Path:
@@ -65,7 +76,7 @@ def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | N
     Raises InvalidConfig for a name of the zoo.  A specification that cannot be built is not registered.
     """
     check_name(spec.name)
-    directory = _ensure_in(models_dir(cache), spec, cache, progress)
+    directory = build_spec(spec, cache, progress)
     register(spec, cache, directory)
     return directory
 
@@ -81,10 +92,8 @@ def build_task(name: str, models: Sequence[str], max_accuracy_loss: float, cache
     if NAME_PATTERN.fullmatch(name) is None or name in models:
         raise InvalidConfig(f"a task needs a name of its own, of letters, digits and . _ @ + -; got {name!r}")
     folders = [ensure_model(model, cache) for model in models]
-    key = hashlib.sha256(repr(([manifest_file(folder).sha256 for folder in folders], max_accuracy_loss)).encode()).hexdigest()
-    directory = folder_in(models_dir(cache), name, key)
-    ensure_folder(directory, partial(write_task, name, folders, known_spec(models[-1], cache), max_accuracy_loss))
-    return add_folder(directory, cache)
+    write = partial(write_task, name, folders, known_spec(models[-1], cache), max_accuracy_loss)
+    return add_folder(write_new_folder(models_dir(cache), name, write), cache)
 
 
 class NewVersion(NamedTuple):
@@ -104,7 +113,7 @@ def build_version(
     Raises InvalidModel for weights that do not fit, and like `find_spec`, `fitted_spec` and `ensure_model`.
     """
     spec = fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes)
-    return NewVersion(spec, _ensure_in(models_dir(cache), spec, cache, progress))
+    return NewVersion(spec, build_spec(spec, cache, progress))
 
 
 def find_model(name: str, cache: Path | None = None) -> Path | None:
@@ -113,21 +122,19 @@ def find_model(name: str, cache: Path | None = None) -> Path | None:
     if directory is not None:
         return directory
     if name in ZOO:
-        directory = folder_in(cached_models(cache), name, content_key(ZOO[name]))
+        directory = _locate_in_zoo(name, cache)
         return directory if is_whole(directory) else None
-    if name not in RECIPES:  # the specification of a recipe needs its photographs
-        find_spec(name, cache)
+    find_spec(name, cache)
     return None
 
 
-def _ensure_in(parent: Path, spec: ModelSpec, cache: Path | None, progress: Progress | None) -> Path:
-    directory = folder_in(parent, spec.name, content_key(spec))
-    ensure_folder(directory, partial(_write, spec, cache, progress or silent))
-    return directory
+def _locate_in_zoo(name: str, cache: Path | None) -> Path:
+    release = SOFTWARE_VERSION.partition("+")[0]
+    key = hashlib.sha256(msgspec.json.encode((ZOO[name], ZOO_VERSION, release))).hexdigest()
+    return folder_in(cached_models(cache), name, key)
 
 
-def _write(spec: ModelSpec, cache: Path | None, progress: Progress, directory: Path) -> None:
-    """Models with other variants or cuts use the same file of trained weights."""
+def _write(spec: ModelSpec, earlier: Path | None, progress: Progress, directory: Path) -> None:
     if spec.graph is not None:
         from drlctl.runtime.models.building import from_onnx
 
@@ -137,4 +144,6 @@ def _write(spec: ModelSpec, cache: Path | None, progress: Progress, directory: P
         from drlctl.runtime.models.building import from_torch
     if spec != ZOO.get(spec.name):  # the tests build those of the zoo
         from_torch.check_buildable(spec)
-    from_torch.build(spec, directory, (cache or cache_dir()) / "trained" / f"{weights_key(spec)[:32]}.safetensors", progress)
+    if earlier is not None and (earlier / TRAINED_NAME).exists():
+        shutil.copy(earlier / TRAINED_NAME, directory)
+    from_torch.build(spec, directory, progress)

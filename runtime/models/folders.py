@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import glob
 import os
+import secrets
 import shutil
+import tempfile
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +21,8 @@ from drlctl.runtime.models.spec.zoo import NAME_PATTERN
 KEY_DIGITS = 16
 IMPORTED = "imported"
 """The folder beside a user's models with the files that their specifications name."""
+TRAINED_NAME = "trained.safetensors"
+"""The PyTorch weights in the folder of a model that this host has trained.  Further variants and training jobs start from them."""
 
 
 def cached_models(cache: Path | None = None) -> Path:
@@ -27,7 +31,7 @@ def cached_models(cache: Path | None = None) -> Path:
 
 
 def folder_in(parent: Path, name: str, key: str) -> Path:
-    """The folder of one build of a model.  `key`: a hash that tells it from other builds."""
+    """The folder of one build of a model.  `key`: hex digits that tell it from other builds."""
     return parent / f"{name}-{key[:KEY_DIGITS]}"
 
 
@@ -69,6 +73,16 @@ def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
         unfinished.mkdir()
         write(unfinished)
         os.rename(unfinished, folder)
+
+
+def write_new_folder(parent: Path, name: str, write: Callable[[Path], None]) -> Path:
+    """Let `write` fill an empty folder, and keep that as a further build of the model.  A failure leaves nothing behind."""
+    parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".", dir=parent) as temporary:
+        unfinished = folder_in(Path(temporary), name, secrets.token_hex())
+        unfinished.mkdir()
+        write(unfinished)
+        return unfinished.rename(parent / unfinished.name)
 
 
 def copy_folder(source: Path, parent: Path) -> Path:

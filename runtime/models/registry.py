@@ -19,7 +19,6 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, unknown_name
 from drlctl.runtime.files import models_dir, read_json, write_json
 from drlctl.runtime.models.folders import IMPORTED, cached_models, check_whole, copy_folder, folders_of, is_whole
-from drlctl.runtime.models.recipes import RECIPES
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
 log = logging.getLogger(__name__)
@@ -51,12 +50,7 @@ def find_folder(name: str, cache: Path | None = None) -> Path | None:
 
 
 def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
-    """The specification of a model.  One with a recipe is registered at the first use.
-
-    Raises UnknownModel for a name that is unknown or has none, and for a recipe like `Recipe.spec`.
-    """
-    if name in RECIPES and _entry(name, cache) is None:
-        register(RECIPES[name].spec(), cache)
+    """The specification of a model.  Raises UnknownModel for a name that is unknown or has none."""
     spec = known_spec(name, cache)
     if spec is not None:
         return spec

@@ -21,20 +21,20 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import write_atomically
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
 from drlctl.runtime.models.added.hub_architectures import architecture_of
 from drlctl.runtime.models.added.spec import HUB_FACTORY
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.folders import TRAINED_NAME
 from drlctl.runtime.models.learn.export import KeywordInputs, name_tensors
 from drlctl.runtime.models.learn.train import objective, set_training_mode
 from drlctl.runtime.models.learn.trained_network import own_network, trained_network
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.registry import find_spec
-from drlctl.runtime.models.spec.identity import weights_key
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.training.common import flat
@@ -143,7 +143,7 @@ def _served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
         network = own_network(spec)
         return network.network if isinstance(network, KeywordInputs) else network
-    file = cache_dir() / "trained" / f"{weights_key(spec)[:32]}.safetensors"
+    file = ensure_model(spec.name) / TRAINED_NAME
     trained = trained_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
     network = make_network(spec.factory, spec.arguments, spec.fit.seed)
     names = list(network.state_dict())

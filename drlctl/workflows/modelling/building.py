@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import load_exit_results
+from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, difference_of
 from drlctl.runtime.inference.early_exit import take_exits
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import Setting, describe
-from drlctl.runtime.models.build import build_own, ensure_model
+from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import loaded_bytes
-from drlctl.runtime.models.registry import add_folder, find_spec, names
+from drlctl.runtime.models.registry import add_folder, check_name, find_spec, names, register
 from drlctl.runtime.models.spec.options import ModelOptions, with_variant
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
@@ -87,7 +90,9 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
     if not options.data:
         if options != ModelOptions() or ":" in target:
             raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
-        return report(ensure_model(target, progress=progress))
+        if target in ZOO:
+            return report(ensure_model(target, progress=progress))
+        return report(build_own(find_spec(target), progress=progress))
     if target not in ZOO and target in names():
         raise InvalidConfig(f"{target!r} is trained already; build it without --data, or give its architecture")
     with needs_extra("train", "training a network"):
@@ -111,14 +116,32 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
 
 
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
-    """The model before and after a variant is added, with measured memory.  Raises like `with_variant` and `ensure_model`."""
+    """The model before and after a variant is added, with measured memory.
+
+    Raises InvalidModel if the network's code has changed its answers since the model was built, and like `with_variant` and `build_spec`.
+    """
     spec = with_variant(find_spec(name), variant, flops_share, new_name)
+    check_name(spec.name)
     import_from_here()
-    before = report(ensure_model(name, progress=progress), measure_memory=True)
-    after = report(build_own(spec, progress=progress), measure_memory=True)
+    earlier = ensure_model(name, progress=progress)
+    folder = build_spec(spec, progress=progress, earlier=earlier)
+    inputs = load_examples(earlier, "test").inputs(0)
+    full_variant = load_manifest(earlier).full_variant
+    if difference_of(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
+        shutil.rmtree(folder)
+        raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; first run `drlctl models build {name}`")
+    register(spec, folder=folder)
+    before = report(earlier, measure_memory=True)
+    after = report(folder, measure_memory=True)
     if variant not in after.variants:
         raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
     return before, after
+
+
+def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
+    engine = Engine(directory)
+    ends = engine.manifest.exit_ends
+    return engine.run(variant, 0, ends[-1], len(ends) - 1, inputs)
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:

@@ -21,7 +21,6 @@ from drlctl.runtime.models.learn.train import Progress, one_thread, seeded, trai
 from drlctl.runtime.models.learn.trained_network import ListedLogits
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.networks.pixels import PixelInput
-from drlctl.runtime.models.spec.identity import weights_key
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 
 FACTORY = "drlctl.runtime.models.networks.cells:cell_network"
@@ -40,7 +39,7 @@ def train_cells(
     """
     stride = _stride(images, occupied)
     spec = _spec("cells", stride, images.shape[1:], fit, data=_digest(images, occupied))
-    path = (cache or cache_dir()) / "trained" / f"{weights_key(spec)[:32]}.safetensors"
+    path = (cache or cache_dir()) / "trained" / f"{hashlib.sha256(repr(spec).encode()).hexdigest()[:32]}.safetensors"
     if not path.is_file():
         network = make_network(FACTORY, spec.arguments, fit.seed)
         examples = Examples(images=images[:, None], labels=occupied.astype(np.int64))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.datasets import check_exists
-from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 ORIGIN = "training job"
@@ -31,7 +31,6 @@ def fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> Model
     Raises like `check_fittable`.
     """
     check_fittable(spec)
-    assert spec.factory is not None
     outputs = list(spec.own_outputs)
     if outputs and (shape := (logits := outputs[spec.reading.outputs[0]]).shape):
         outputs[spec.reading.outputs[0]] = replace(logits, shape=(*shape[:1], len(classes), *shape[2:]))
@@ -44,5 +43,4 @@ def fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> Model
         num_exits=spec.num_exits if spec.has_labels else 0,  # without data, nothing could train them
         origins=spec.origins | ({"classes": ORIGIN} if spec.origins else {}),
         data_sha256=hash_data(Path(spec.dataset)) if spec.dataset and spec.data_sha256 else None,
-        code_sha256=hash_factory(spec.factory) if spec.code_sha256 else None,
     )

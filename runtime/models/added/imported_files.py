@@ -11,15 +11,15 @@ from drlctl.runtime.files import models_dir, write_atomically
 from drlctl.runtime.models.datasets import check_exists
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.folders import IMPORTED
-from drlctl.runtime.models.spec.fingerprints import hash_data, hash_factory
+from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
-def with_options(spec: ModelSpec, target: str, options: ModelOptions, default_name: str) -> ModelSpec:
-    """A network's specification with what `add` and `build` treat alike: name, variants, data, weights, and the hash of a user's code.
+def with_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
+    """A network's specification with what `add` and `build` treat alike: name, variants, data and weights.
 
-    `target`: the network as the user has named it.  Raises InvalidDataset, InvalidModel and InvalidConfig.
+    Raises InvalidDataset, InvalidModel and InvalidConfig.
     """
     source = options.data or options.unlabelled or None
     data_sha256 = None
@@ -40,7 +40,6 @@ def with_options(spec: ModelSpec, target: str, options: ModelOptions, default_na
         labels="network" if options.unlabelled else "data",
         data_sha256=data_sha256,
         weights=weights,
-        code_sha256=hash_factory(target) if target == spec.factory else None,
     )
 
 

@@ -212,7 +212,7 @@ def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelS
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
-    return with_options(base, target, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
+    return with_options(base, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
 
 
 def _torch() -> ModuleType:

@@ -37,7 +37,7 @@ def make_spec(target: str, options: ModelOptions) -> ModelSpec:
     if target not in ZOO and ":" not in target:
         raise InvalidConfig(f"{unknown_name('architecture', target, sorted(ZOO))}; or give package.module:factory")
     base = ZOO.get(target) or ModelSpec(name="network", factory=target, input=PICTURE, variants=("fp32",), fit=PICTURES)
-    spec = with_options(base, target, options, default_name(target, options.data, options.num_exits))
+    spec = with_options(base, options, default_name(target, options.data, options.num_exits))
     if options.num_exits not in (0, base.num_exits):
         rising = tuple((exit + 1) / (options.num_exits + 1) for exit in range(options.num_exits + 1))
         spec = replace(spec, num_exits=options.num_exits, exit_weights=rising)

@@ -17,6 +17,7 @@ from drlctl.runtime.models.building.any_length import check_lengths
 from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
 from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
+from drlctl.runtime.models.folders import TRAINED_NAME
 from drlctl.runtime.models.graph.onnx_file import tensor_type
 from drlctl.runtime.models.graph.pooling import append_pooling, pool_answers
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
@@ -25,9 +26,7 @@ from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_feat
 from drlctl.runtime.models.learn.network_variants import check_forms, make_forms
 from drlctl.runtime.models.learn.train import one_thread
 from drlctl.runtime.models.learn.trained_network import untrained_network
-from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
-from drlctl.runtime.models.spec.fingerprints import hash_factory
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
 from drlctl.runtime.progress import Progress
 
@@ -40,8 +39,8 @@ TRAINING_SHARE = 0.8
 """Training's share of the whole build, for the progress report."""
 
 
-def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -> None:
-    """Write the model into an empty directory.  `trained`: file of the trained weights; see `trained_network`.
+def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
+    """Write the model into a new directory.  If that has a file TRAINED_NAME, its weights take the place of a training.
 
     Raises InvalidModel for a network that cannot be exported, and like `examples_of` and `write_model`.
     """
@@ -56,7 +55,7 @@ def build(spec: ModelSpec, directory: Path, trained: Path, progress: Progress) -
     share = TRAINING_SHARE if spec.is_trained_here else 0.0
     with one_thread():
         if spec.is_trained_here:
-            networks = make_forms(spec, len(classes), train, trained, lambda phase, done: progress(phase, share * done))
+            networks = make_forms(spec, len(classes), train, directory / TRAINED_NAME, lambda phase, done: progress(phase, share * done))
         else:
             networks = {DENSE: untrained_network(spec, len(classes), inputs)}
         progress("exporting", share)
@@ -114,16 +113,10 @@ def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors, *, is_v
 
 
 def check_buildable(spec: ModelSpec) -> None:
-    """Raise the errors that `build` would raise only after a training, and InvalidModel if the factory's code has changed.
+    """Raise the errors that `build` would raise only after a training.
 
     The steps after the training are run on the untrained network and a few examples.
     """
-    if spec.factory is not None and spec.code_sha256 is not None:
-        find_factory(spec.factory)
-        if hash_factory(spec.factory) != spec.code_sha256:
-            raise InvalidModel(
-                f"the code of {spec.factory} has changed since {spec.name!r} was built; build or add it again with `drlctl models`"
-            )
     if not spec.is_trained_here:
         return
     classes, splits = examples_of(spec, dict.fromkeys(SIZES, NUM_TRIAL_IMAGES))

@@ -20,7 +20,6 @@ from numpy.lib.npyio import NpzFile
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.files import cache_dir, write_atomically
 from drlctl.runtime.models.datasets.dataset import PARTS, Dataset
-from drlctl.runtime.models.spec.fingerprints import read_source
 
 BUILT_IN = ("digits",)
 """Names of the modules in this package that have CLASSES and `load_splits(seed)`."""
@@ -50,7 +49,7 @@ def _path(name: str, seed: int) -> Path:
     digest = hashlib.sha256()
     here = Path(__file__).parent
     for source in (f"{name}.py", *_SOURCES):
-        digest.update(read_source((here / source).read_bytes()).sha256.encode())
+        digest.update((here / source).read_bytes())
     digest.update(" ".join(map(version, _LIBRARIES)).encode())
     return cache_dir() / "datasets" / f"{name}-{seed}-{digest.hexdigest()[:16]}.npz"
 

@@ -1,8 +1,4 @@
-"""The trained network of a specification, from a new training or from the cache.
-
-The cache key of trained weights contains the code of this module and all its imports (spec/identity.py).  So do not import code
-for variants, cuts or measurements here, else each change to it would train every model again.
-"""
+"""The trained network of a specification, from a new training or from the weights of an earlier one."""
 
 from __future__ import annotations
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 NETWORKS = frozenset(
     {
         "drlctl.runtime.models.networks.digits:digits_cnn",
-        "drlctl.runtime.models.networks.alexnet:alexnet",
         "drlctl.runtime.models.networks.compact:activity_cnn",
         "drlctl.runtime.models.networks.compact:compact_cnn",
         "drlctl.runtime.models.networks.compact:compact_mlp",
@@ -13,12 +12,10 @@ NETWORKS = frozenset(
         "drlctl.runtime.models.networks.efficientnet:mobilenet_v2",
         "drlctl.runtime.models.networks.generator:generator",
         "drlctl.runtime.models.networks.lstm:lstm",
-        "drlctl.runtime.models.networks.mobilenet:mobilenet",
-        "drlctl.runtime.models.networks.plain:plain_resnet",
         "drlctl.runtime.models.networks.resnet:resnet",
     }
 )
 """Factories that nodes accept from any training job.
 
-The job also has their arguments, so factories that open files, such as `cells:cell_network`, must not be here.
+The job also has their arguments, so factories that open files must not be here.
 """

@@ -78,7 +78,7 @@ def _tensor_spec(shape: str, dtype: str) -> TensorSpec:
 
 
 def default_name(target: str, source: str, num_exits: int = 0) -> str:
-    """The default name of a model: `resnet-small@fashion_mnist`, or `Rooms+2@rooms` with two added exits."""
+    """The default name of a model: `resnet@fashion_mnist`, or `Rooms+2@rooms` with two added exits."""
     exits = f"+{num_exits}" if num_exits else ""
     return f"{target.rpartition(':')[2]}{exits}@{Path(source).resolve().name}"
 

@@ -115,8 +115,6 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Largest number of stages with automatic cuts.  A network with more exits has one stage for each exit."""
     data_sha256: str | None = None
     """Hash of the data set's files, if it is a path."""
-    code_sha256: str | None = None
-    """Hash of the code of a user's factory and its local imports."""
 
     @property
     def inputs(self) -> dict[str, TensorSpec]:
@@ -140,10 +138,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_shipped(self) -> bool:
-        """Whether the model comes with drlctl: it has neither a user's network nor a user's data, or it is the recipe `grocery`."""
-        if self.own_inputs or self.code_sha256:
-            return False
-        return self.data_sha256 is None or self.name == "grocery"
+        """Whether both the network and its data come with drlctl."""
+        return self.factory is not None and self.factory.startswith("drlctl.") and not self.own_inputs and self.data_sha256 is None
 
     def __post_init__(self) -> None:
         if NAME_PATTERN.fullmatch(self.name) is None:
@@ -195,8 +191,10 @@ def _untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any
     )
 
 
+ZOO_VERSION = 1
+"""Raise it if a change to networks, data, training or building changes a model of the zoo.  Hosts then build these models again."""
+
 ZOO: dict[str, ModelSpec] = {
-    "alexnet": _untrained("alexnet", "alexnet:alexnet", (1, 3, 32, 32)),
     "digits-cnn": ModelSpec(
         name="digits-cnn",
         factory="drlctl.runtime.models.networks.digits:digits_cnn",
@@ -219,10 +217,6 @@ ZOO: dict[str, ModelSpec] = {
     "efficientnet-lite2": _untrained("efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2),
     "generator": _untrained("generator", "generator:generator", (1, 100)),
     "lstm": _untrained("lstm", "lstm:lstm", (1, 1, 32, 32)),
-    "mobilenet": _untrained("mobilenet", "mobilenet:mobilenet", (1, 3, 32, 32)),
     "mobilenet-v2": _untrained("mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)),
     "resnet": _untrained("resnet", "resnet:resnet", (1, 3, 32, 32)),
-    "resnet-small": msgspec.structs.replace(
-        _untrained("resnet-small", "plain:plain_resnet", (1, 1, 28, 28)), num_exits=2, exit_weights=(0.3, 0.6, 1.0)
-    ),
 }

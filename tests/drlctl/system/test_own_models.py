@@ -38,7 +38,7 @@ from drlctl.system.answers import RequestFailed
 from drlctl.system.client import Client
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
 from drlctl.system.status import status_of
-from drlctl.workflows.modelling.building import add_model
+from drlctl.workflows.modelling.building import add_model, build_model
 from tests.drlctl.bundles import make_cost_model
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.system.test_profiles import MINE
@@ -149,12 +149,23 @@ def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(tmp_path:
     for source in ("net.onnx", "net.npz"):
         Path(source).unlink()
     shutil.rmtree(tmp_path / "cache", ignore_errors=True)
-    monkeypatch.setattr(build, "content_key", lambda spec: "0" * 64)
+    monkeypatch.setattr(build, "SOFTWARE_VERSION", "99.0")
     assert ensure_model("net") == folder
     assert Path(find_spec("net").graph).is_file()
     entry = models_dir() / "net.model.json"
     write_json(entry, json.loads(entry.read_text()) | {"spec": {"of": "a later drlctl"}})
     assert ensure_model("net") == folder
+
+
+def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
+    first = add()
+    second = add()
+    assert first != second == ensure_model("net")
+    assert load_manifest(first).version == load_manifest(second).version
+    shutil.rmtree(second)
+    with pytest.raises(UnknownModel, match="drlctl models build net"):
+        ensure_model("net")
+    assert Path(build_model("net", ModelOptions(), silent).directory) == ensure_model("net")
 
 
 def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere) -> None:

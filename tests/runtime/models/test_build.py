@@ -9,13 +9,19 @@ import threading
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 
-from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
+from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, MissingExtra, UnknownModel
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model, find_model
-from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.folders import TRAINED_NAME
+from drlctl.runtime.models.learn.export import in_pytorch
+from drlctl.runtime.models.learn.trained_network import trained_network
+from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 
 HEAVY = ("torch", "onnx", "onnxscript", "sklearn")
 
@@ -48,6 +54,27 @@ def test_second_call_finds_the_first_build(tiny_spec: ModelSpec, tiny_cache: Pat
     directory = ensure_model(tiny_spec.name, tiny_cache, lambda phase, share: phases.append(phase))
     assert phases == []
     assert load_manifest(directory).model == tiny_spec.name
+
+
+@pytest.mark.parametrize("changed", ["ZOO_VERSION", "SOFTWARE_VERSION", "ZOO"])
+def test_a_stale_build_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, changed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    later = {"ZOO_VERSION": ZOO_VERSION + 1, "SOFTWARE_VERSION": "99.0", "ZOO": {"tiny": msgspec.structs.replace(tiny_spec, max_stages=3)}}
+    assert find_model("tiny", tiny_cache) is not None
+    monkeypatch.setattr(f"drlctl.runtime.models.build.{changed}", later[changed])
+    assert find_model("tiny", tiny_cache) is None
+
+
+def test_the_cached_digits_have_the_network_and_data_of_this_code(digits_model: Path) -> None:
+    """If this fails, raise ZOO_VERSION."""
+    spec = ZOO["digits-cnn"]
+    classes, splits = examples_of(spec)
+    np.testing.assert_array_equal(load_examples(digits_model, "test").images, splits["test"].images)
+    network = trained_network(spec, len(classes), splits["train"], digits_model / TRAINED_NAME, lambda _: None)
+    inputs = splits["test"].inputs(0)
+    engine = Engine(digits_model)
+    for exit, expected in enumerate(in_pytorch(network)(inputs).values()):
+        (logits,) = engine.run("fp32", 0, engine.manifest.exit_ends[exit], exit, inputs)
+        np.testing.assert_allclose(logits, expected, atol=1e-3)
 
 
 def test_interrupted_rebuild_of_a_torn_directory(tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path) -> None:

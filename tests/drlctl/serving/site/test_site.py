@@ -59,8 +59,8 @@ def computes(client: Client, decision: str) -> bool:
 
 
 def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
-    """A user's file mobilenet.onnx keeps its ending as a model's name, so it is easy to name the zoo's network instead."""
-    with running(tmp_path, "init", "mobilenet") as init:
+    """A user's file resnet.onnx keeps its ending as a model's name, so it is easy to name the zoo's network instead."""
+    with running(tmp_path, "init", "resnet") as init:
         assert init.wait(LIMIT_S) != 0
     assert "has random weights" in (tmp_path / "log").read_text()
 

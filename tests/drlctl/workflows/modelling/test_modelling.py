@@ -42,24 +42,35 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
 def test_own_network_gets_exits_and_is_compressed(elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere) -> None:
     """A user's network can be built with exits, and later gets another variant by its name."""
     own = ("own_networks:plain", "--data", "stripes", "--name", "mine")
-    done = run_cli("models", "build", *own, "--exits", "1", "--epochs", "4", "--json", env=elsewhere, cwd=tmp_path, timeout_s=LIMIT_S)
+    done = run_cli("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path, timeout_s=LIMIT_S)
     assert done.returncode == 0, done.stderr
-    built = json.loads(done.stdout)
-    figures = built["variants"]["fp32"]
-    assert len(figures["accuracy"]) == len(built["exit_ends"]) == len(figures["confidence"]["shares"]) == 2
-    assert sum(figures["confidence"]["shares"]) == pytest.approx(1)
     assert "training" in done.stderr
-    again = run_here("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path)
-    assert "with the first confident exit: accuracy" in again.stdout
+    assert "with the first confident exit: accuracy" in done.stdout
     done = run_here("models", "compress", "mine", "--variant", "pruned", "--json", env=elsewhere, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     before, after = (json.loads(done.stdout)[key] for key in ("before", "after"))
-    assert before["variants"]["fp32"]["accuracy"] == after["variants"]["fp32"]["accuracy"] == figures["accuracy"]
+    figures = before["variants"]["fp32"]
+    assert len(figures["accuracy"]) == len(before["exit_ends"]) == len(figures["confidence"]["shares"]) == 2
+    assert sum(figures["confidence"]["shares"]) == pytest.approx(1)
+    assert after["variants"]["fp32"]["accuracy"] == figures["accuracy"]
     assert after["variants"]["pruned"]["flops"] <= figures["flops"] / 2
     assert after["variants"]["pruned"]["loaded_bytes"] > 0
     shown = run_here("models", "show", "mine", env=elsewhere, cwd=tmp_path)
     assert (shown.returncode, "variant pruned" in shown.stdout) == (0, True)
     assert "mine" in run_here("models", "list", env=elsewhere, cwd=tmp_path).stdout
+
+
+@pytest.mark.slow
+def test_edited_code_does_not_slip_into_a_compressed_model(
+    elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The edit is in a library that the network imports.  The model stays as it was."""
+    own = ("own_networks:plain", "--data", "stripes", "--name", "mine", "--epochs", "1")
+    built = json.loads(run_here("models", "build", *own, "--json", env=elsewhere, cwd=tmp_path).stdout)
+    monkeypatch.setattr("torch.nn.ReLU.forward", lambda self, values: values.tanh())
+    done = run_here("models", "compress", "mine", "--variant", "fp16", env=elsewhere, cwd=tmp_path)
+    assert "gives other answers than when it was built" in done.stderr
+    assert json.loads(run_here("models", "show", "mine", "--json", env=elsewhere, cwd=tmp_path).stdout)["directory"] == built["directory"]
 
 
 @pytest.mark.slow

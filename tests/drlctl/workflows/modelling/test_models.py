@@ -18,8 +18,8 @@ from tests.drlctl.conftest import RunHere
 pytestmark = pytest.mark.slow
 
 MODELS = (
-    "alexnet", "digits-cnn", "digits-mlp", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
-    "mobilenet", "mobilenet-v2", "resnet", "resnet-small",
+    "digits-cnn", "digits-mlp", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
+    "mobilenet-v2", "resnet",
 )  # fmt: skip
 
 NETWORK = """

@@ -98,7 +98,7 @@ def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str
     normalised = (image / 255 - np.reshape(MEAN, (1, 3, 1, 1))) / np.reshape(STD, (1, 3, 1, 1))
     (logits,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, [image])
     np.testing.assert_allclose(logits, trained()(torch.from_numpy(np.float32(normalised))).detach(), atol=1e-4)
-    assert not (tmp_path / "trained").exists()
+    assert not (directory / "trained.safetensors").exists()
 
 
 def test_unlabelled_pictures_measure_the_agreement(pictures: Path, weights: str, tmp_path: Path) -> None:

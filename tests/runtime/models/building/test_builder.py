@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import msgspec
@@ -17,7 +16,6 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building.builder import stage_as_specified
-from drlctl.runtime.models.spec.fingerprints import hash_factory
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 from tests.runtime.models.datasets.writers import write_idx
@@ -79,18 +77,3 @@ def test_a_network_of_indices_is_built(tmp_path: Path) -> None:
     spec = msgspec.structs.replace(SPEC, factory=f"{__name__}:Codebook", input=TensorSpec(shape=(1, 1, 6, 6), dtype="float32"))
     info = load_manifest(build_spec(spec, tmp_path)).variants["fp32"]
     assert any(tensor.dtype == "int64" for cut in info.cuts for tensor in cut)
-
-
-def test_edited_code_is_another_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A specification is refused after the network's code has changed."""
-    monkeypatch.syspath_prepend(tmp_path)
-    path = tmp_path / "edited_networks.py"
-    path.write_text("from torch import nn\n\n\ndef make():\n    return nn.Linear(4, 2)\n")
-    target = "edited_networks:make"
-    spec = msgspec.structs.replace(SPEC, factory=target, code_sha256=hash_factory(target))
-    path.write_text("from torch import nn\n\n\ndef make():\n    return nn.Linear(4, 3)\n")
-    try:
-        with pytest.raises(InvalidModel, match="has changed since 'own' was built"):
-            build_spec(spec, tmp_path / "cache")
-    finally:
-        sys.modules.pop("edited_networks", None)

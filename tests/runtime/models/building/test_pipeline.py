@@ -13,8 +13,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.training_spec import make_spec
-from drlctl.runtime.models.build import build_spec, ensure_model, find_model
-from drlctl.runtime.models.registry import register
+from drlctl.runtime.models.build import build_own, build_spec, ensure_model, find_model
 from drlctl.runtime.models.spec.options import ModelOptions, with_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 from tests.runtime.models.datasets.writers import write_idx
@@ -65,8 +64,7 @@ def spec(data: Path) -> ModelSpec:
 def cache(spec: ModelSpec, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A cache with the built and registered model."""
     folder = tmp_path_factory.mktemp("cache")
-    register(spec, folder)
-    ensure_model("own", folder)
+    build_own(spec, folder)
     return folder
 
 
@@ -75,7 +73,8 @@ def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> Non
     assert (spec.input.shape, spec.input.dtype, spec.scale_pixels) == ((1, 1, 12, 12), "uint8", True)
     assert spec.arguments == {"channels": 1, "num_classes": 3}
     assert spec.dataset == str(data)
-    assert len(spec.data_sha256) == len(spec.code_sha256) == 64
+    assert len(spec.data_sha256) == 64
+    assert not make_spec("resnet", ModelOptions(data=str(data), name="grocery")).is_shipped
     assert spec.exit_weights == (0.5, 1.0)
     assert make_spec("resnet", ModelOptions(data=str(data))).name == f"resnet@{data.name}"
     chain = make_spec("digits-cnn", ModelOptions(data=str(data), epochs=2))
@@ -115,7 +114,7 @@ def test_another_variant_takes_the_weights_that_are_there(cache: Path, spec: Mod
     """Adding a variant does not train the network again."""
     first = msgspec.structs.replace(spec, name="first", variants=("fp32",))
     phases: list[str] = []
-    directory = build_spec(first, cache, lambda phase, share: phases.append(phase))
+    directory = build_spec(first, cache, lambda phase, share: phases.append(phase), earlier=ensure_model("own", cache))
     assert not any("training" in phase for phase in phases)
     hashes = [{path.name: path.read_bytes() for path in (each / "fp32").iterdir()} for each in (directory, ensure_model("own", cache))]
     assert hashes[0] == hashes[1]

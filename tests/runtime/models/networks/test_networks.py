@@ -18,11 +18,9 @@ from drlctl.runtime.models.graph.cut_points import CutPoint, find_cuts
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.partition import cuts_after, stage, stage_at
 from drlctl.runtime.models.learn.export import export_graph
-from drlctl.runtime.models.networks.alexnet import alexnet
 from drlctl.runtime.models.networks.blocks import scaled
 from drlctl.runtime.models.networks.generator import generator
 from drlctl.runtime.models.networks.lstm import lstm
-from drlctl.runtime.models.networks.mobilenet import mobilenet
 from drlctl.runtime.models.networks.resnet import resnet
 from drlctl.runtime.transport.codecs.raw import spec_of
 from tests.runtime.models.graphs import assert_splits_transparently, run
@@ -41,10 +39,8 @@ class Exported(NamedTuple):
 
 
 SMALL: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
-    "alexnet": (lambda: alexnet(channels=1, size=16, width=0.25), (1, 1, 16, 16)),
     "generator": (lambda: generator(channels=1, size=16, latent=8, width=0.25), (1, 8)),
     "lstm": (lambda: lstm(channels=1, size=8, width=0.125, chunks=3), (1, 1, 8, 8)),
-    "mobilenet": (lambda: mobilenet(channels=3, width=0.25, groups=3), (1, 3, 16, 16)),
     "resnet": (lambda: resnet(channels=3, blocks=1, width=0.5), (1, 3, 16, 16)),
 }
 
