@@ -20,7 +20,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -31,10 +31,8 @@ from benchmarks.network import FRAME_BYTES, PLACES, Network, Site, become_device
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.store import stored_files
-from drlctl.runtime.errors import PeerLost
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
-from drlctl.runtime.messages import CHUNK_BYTES, ChunkQuery, Decided, Decision, Observation, Outcome, StartEpisode, Submit
+from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, StartEpisode, Submit
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.link_rates import GRID_S
 from drlctl.runtime.transport.session import session_ids
@@ -58,8 +56,8 @@ FLOOD = """import sys
 from drlctl.runtime.messages import *
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-keys, address, sha256, kind = sys.argv[1:]
-question = {"chunks": ChunkQuery(sha256=sha256, offset=0), "status": StatusQuery(request_id=1), "pings": Ping(sequence=1)}[kind]
+keys, address, kind = sys.argv[1:]
+question = {"status": StatusQuery(request_id=1), "pings": Ping(sequence=1)}[kind]
 session = Session(Context(keys), address)
 while True:
     session.send(question, timeout_s=60)
@@ -368,23 +366,13 @@ class Experiments:
 
     def flood(self) -> None:
         """Another peer of the edge asks without a pause.  It has the lowest priority, because in the field it has its own processor."""
-        largest = max(stored_files(self._manifest), key=lambda file: file.num_bytes)
-        for kind in ("chunks", "status", "pings"):
-            arguments = (self._site.keys("device"), self._site.address("edge"), largest.sha256, kind)
+        for kind in ("status", "pings"):
+            arguments = (self._site.keys("device"), self._site.address("edge"), kind)
             flooder = self._network.spawn("edge", "nice", "-n", 19, sys.executable, "-c", FLOOD, *arguments)
             outcomes = self._requests(12, decision=self._to_edge)
-            print(f"a flood of {kind}: {_ended(outcomes)}; {self._fetch_one(largest.sha256)}")
+            print(f"a flood of {kind}: {_ended(outcomes)}")
             assert flooder.poll() is None
             flooder.kill()
-
-    def _fetch_one(self, sha256: str) -> str:
-        with self._site.client("edge", "device") as session, suppress(PeerLost):
-            session.status()
-            began_s = time.monotonic()
-            session.send(ChunkQuery(sha256=sha256, offset=CHUNK_BYTES))
-            if session.receive(20) is not None:
-                return f"a chunk for another peer takes {time.monotonic() - began_s:.2f} s"
-        return "another peer gets no chunk"
 
 
 EXPERIMENTS = ("decisions", "waiting", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")

@@ -153,8 +153,7 @@ class SimulatedDevice:
 
     def _telemetry(self, tier: messages.Tier, slowdown: float) -> messages.NodeTelemetry:
         speeds = {"0123456789ab": messages.Speed(slowdowns=(("fp32", slowdown), ("int8", slowdown)))}
-        loaded = (f"{self._model.model}/fp32", f"{self._model.model}/int8")
-        return messages.NodeTelemetry(tier=tier, loaded=loaded, versions={self._model.model: "0123456789ab"}, speeds=speeds)
+        return messages.NodeTelemetry(tier=tier, versions={self._model.model: "0123456789ab"}, speeds=speeds)
 
 
 class Steps:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -95,11 +94,10 @@ class RawState:
     `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
-    `loaded` has the variants in memory for each observation, or None without such reports.
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
     """
 
-    __slots__ = ("contention", "file_bytes", "job", "loaded", "machines", "matrix", "max_similarity", "tensor_bytes")
+    __slots__ = ("contention", "file_bytes", "job", "machines", "matrix", "max_similarity", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -138,7 +136,6 @@ class RawState:
         self,
         matrix: FloatArray,
         job: FloatArray | None = None,
-        loaded: Sequence[Loaded] | None = None,
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
         tensor_bytes: FloatArray | None = None,
@@ -148,7 +145,6 @@ class RawState:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
         self.job = job
-        self.loaded = loaded
         self.file_bytes = file_bytes
         self.max_similarity = max_similarity
         self.tensor_bytes = tensor_bytes
@@ -174,7 +170,7 @@ class RawState:
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         own = _machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
-        return cls(matrix, job, (_loaded(observation),), file_bytes, limit, tensor_bytes, contention, machines)
+        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -195,7 +191,6 @@ class RawState:
         return cls(
             matrix,
             job=np.concatenate(jobs, axis=1) if jobs else None,
-            loaded=list(map(_loaded, observations)),
             file_bytes=file_bytes,
             max_similarity=limits if (limits < 1).any() else None,
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
@@ -209,7 +204,6 @@ class RawState:
         return RawState(
             self.matrix[:, columns],
             job[:, columns] if job is not None else None,
-            self.loaded[columns] if self.loaded is not None else None,
             self.file_bytes[columns] if self.file_bytes is not None else None,
             self.max_similarity[columns] if self.max_similarity is not None else None,
             self.tensor_bytes[columns] if self.tensor_bytes is not None else None,
@@ -278,11 +272,3 @@ def _contention(observation: Observation) -> tuple[float, ...]:
 def _machines(observation: Observation) -> tuple[float, float, float, float]:
     device, edge, _ = observation.nodes
     return edge.time_factor, device.time_factor, edge.cores, device.cores
-
-
-def _loaded(observation: Observation) -> Loaded:
-    return tuple([node.loaded for node in observation.nodes])
-
-
-Loaded = tuple[tuple[str, ...], ...]
-"""The variants in memory on device, edge and cloud, as `model/variant`."""

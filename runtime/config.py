@@ -47,7 +47,7 @@ def _is_retired(key: str, value: object) -> bool:
     """Whether earlier versions wrote this into the scenario of every run, for a feature that was off and is gone."""
     if key == "neighbour" and isinstance(value, dict):
         return value.get("emulated") is False
-    return key in ("difficulty", "handover") and (value is False or value is None)
+    return key in ("difficulty", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
 
 
 def check_ranges(config: msgspec.Struct) -> None:

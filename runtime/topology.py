@@ -31,11 +31,10 @@ UNPROFILED_TIER_KEYS = (
     "filter",
     "tenancy",
     "batching",
-    "model_memory_bytes",
 )
 UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
-    *("distribute", "stretch", "peer_timeout_s", "idle_after_s", "hedge"),
+    *("stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
 """Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
 
@@ -77,10 +76,6 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Tenants that share the node."""
     batching: BatchingConfig = NO_BATCHING
     """Batches of requests that run together."""
-    model_memory_bytes: AtLeastOne | None = None
-    """Memory for model files. Files are loaded when needed, and the least recently used are dropped. Default: all are loaded at the start.
-
-    Loading takes the host's time, on emulated tiers too.  Weights count once per variant."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -210,8 +205,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     routing: Routing | None = None
     """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
     Default: `price` with `edges` or `cloud_uplink`, else `home`."""
-    distribute: bool = False
-    """Whether only the cloud has the model files at first. The other nodes then fetch them from the tier above when needed."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
@@ -373,10 +366,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return MISSED_PERIODS * self.telemetry_period_s if self.peer_timeout_s is None else self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
-        """The topology for profiles: one device and one edge, all models in memory, and no cache or filter."""
-        plain = {"cache": None, "filter": None, "model_memory_bytes": None}
-        device, edge, cloud = (msgspec.structs.replace(self.tier(name), **plain) for name in TIERS)
-        return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud, distribute=False)
+        """The topology for profiles: one device and one edge, and no cache or filter."""
+        device, edge, cloud = (msgspec.structs.replace(self.tier(name), cache=None, filter=None) for name in TIERS)
+        return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud)
 
     def without_sharing(self) -> Topology:
         """The same with one tenant and no batches on every tier."""
@@ -386,14 +378,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def tier(self, tier: Tier) -> TierConfig:
         """The configuration of one tier."""
         return (self.device, self.edge, self.cloud)[TIERS.index(tier)]
-
-    def loads_late(self, tier: Tier) -> bool:
-        """Whether that tier's nodes load or fetch model files on demand, instead of at their start."""
-        return self.tier(tier).model_memory_bytes is not None or self.fetches(tier)
-
-    def fetches(self, tier: Tier) -> bool:
-        """Whether that tier's nodes have no models' files at first."""
-        return self.distribute and tier != "cloud"
 
     def emulation_notice(self) -> list[str]:
         """What of this topology is emulated, one sentence each; empty when all of it is real."""

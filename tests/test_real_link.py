@@ -62,7 +62,7 @@ def far_controller(site: Site, _: Path) -> None:
     key = Keyring(site.keys("me")).own
     first = save_bundle(make_bundle(seed=1), site.work / "bundle", key).manifest.digest
     site.start_controller(site.work / "bundle", "--max-drift", "inf")
-    options = ("--controller", site.address("controller"), "--model", MODEL, "--preload")
+    options = ("--controller", site.address("controller"))
     site.start_node("device", *options)
     site.network.set_link(20, round_trip_s=0.1)
     with site.client() as device, site.client("controller") as controller:

@@ -23,7 +23,7 @@ from drlctl.agents.heuristics.selection import device_to_edge
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import Encoder, candidate_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
 from drlctl.envs.objective import OutcomeQuantities, price
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import Decision, Observation, Outcome
@@ -86,7 +86,7 @@ class LinUCB(Bandit):
         self._encoder = Encoder(catalogue)
         self._predictor = Predictor(catalogue)
         self._error = catalogue.mean("expected_error")
-        super().__init__("linucb", catalogue, len(candidate_fields(catalogue)) + 1, self.RIDGE)
+        super().__init__("linucb", catalogue, len(CANDIDATE_FIELDS) + 1, self.RIDGE)
 
     def decide(self, observation: Observation) -> Decision:
         """The candidate with the least optimistic cost."""

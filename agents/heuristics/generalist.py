@@ -22,7 +22,6 @@ from drlctl.envs.features.encoder import (
     PRIOR_INDEX,
     STATE_FIELDS,
     Encoder,
-    candidate_fields,
     state_fields,
 )
 from drlctl.envs.objective import Objective
@@ -53,7 +52,6 @@ def generalist_network(cost_model: CostModel) -> Weights:
     """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
     arrays = dict(_weights())
     arrays["state_weight"] = _widened(arrays["state_weight"], len(state_fields(cost_model)))
-    arrays["candidate_weight"] = _widened(arrays["candidate_weight"], len(candidate_fields(cost_model)))
     hidden_size, candidate_size = arrays["candidate_weight"].shape
     shape = NetworkShape(
         state_size=arrays["state_weight"].shape[1], candidate_size=candidate_size, hidden_size=hidden_size, prior_index=PRIOR_INDEX
@@ -65,7 +63,7 @@ def generalist_start(cost_model: CostModel) -> Weights:
     """The generalist's weights for costs in the units of this cost model, from which a training can start."""
     shape, arrays = generalist_network(cost_model)
     factor = np.float32(np.sqrt(_to_common(cost_model.objective, cost_model.deadline_s)))  # the network takes roots of costs
-    scales = np.array([factor if field.unit == "cost" else 1 for field in candidate_fields(cost_model)], np.float32)
+    scales = np.array([factor if field.unit == "cost" else 1 for field in CANDIDATE_FIELDS], np.float32)
     kappa = np.asarray(arrays["kappa"] * factor)
     return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": kappa})
 

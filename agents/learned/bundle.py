@@ -25,7 +25,7 @@ from drlctl.agents.learned.signature import MAX_SIGNATURE_BYTES, SIGNATURE_NAME,
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
@@ -52,6 +52,8 @@ SCHEMA_OF_DIGEST = {
     "e3a67330a343d5ae": "1+loading+job",
 }
 """Some bundles name the features of version 1 by these digests.  Delete this table when that version ends."""
+_LOADING = "+loading"
+"""Some bundles of version 1 have a last feature for the time to load a model.  Nodes keep all models in memory, so it is 0, and dropped."""
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,8 +213,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         given = schema_of(cost_model)
         if trained != given:
             raise InvalidBundle(
-                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios loads models on demand"
-                " or runs a training job; train a bundle for this scenario"
+                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios"
+                " runs a training job; train a bundle for this scenario"
             )
 
     def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
@@ -294,6 +296,10 @@ def open_bundle(files: BundleFiles, path: Path, signers: Collection[str] | None 
             f"{manifest.weights_sha256[:12]}; copy the bundle again"
         )
     arrays = _decode_weights(files.weights, _tensor_shapes(manifest), path)
+    if _LOADING in manifest.features:
+        arrays["candidate_weight"] = arrays["candidate_weight"][:, : len(CANDIDATE_FIELDS)].copy()
+        network = msgspec.structs.replace(manifest.network, candidate_size=len(CANDIDATE_FIELDS))
+        manifest = msgspec.structs.replace(manifest, network=network, feature_schema=schema_of(manifest.cost_model))
     return Bundle(manifest=manifest, arrays=arrays, is_trusted=signers is not None, files=files)
 
 
@@ -337,7 +343,7 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
-    if unknown := unknown_fields(manifest, written, skipped={"provenance"}):
+    if unknown := unknown_fields(manifest, written, skipped={"provenance", "load_s"}):
         raise InvalidBundle(newer_file_text(where, f"it has the field {unknown[0]}"))
     digest = _manifest_digest(msgspec.structs.replace(manifest, digest=""), written)
     if digest != manifest.digest:
@@ -347,11 +353,12 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = schema_of(manifest.cost_model)
     if (number := _number_of(manifest.features)) > _number_of(schema):
         raise InvalidBundle(newer_file_text(where, f"features {number} against {_number_of(schema)}"))
-    if manifest.features != schema:
+    if manifest.features.replace(_LOADING, "") != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
     num_state = len(state_fields(manifest.cost_model))
+    num_candidate = len(CANDIDATE_FIELDS) + manifest.features.count(_LOADING)
     job = manifest.cost_model.job
-    if _sizes(manifest.network) != (num_state, len(candidate_fields(manifest.cost_model)), PRIOR_INDEX):
+    if _sizes(manifest.network) != (num_state, num_candidate, PRIOR_INDEX):
         raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")
     expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None
     if _sizes(manifest.tau_network) != expected:

@@ -6,7 +6,6 @@ from docs.generate.markdown import page, table
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.features.field import Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
-from drlctl.envs.features.loading import LOADING_FIELDS
 
 INTRODUCTION = """\
 The observation of the Gymnasium environments has these features, and so has the input of learned policies. Each feature is divided by
@@ -22,8 +21,6 @@ def features_page() -> str:
         _fields(STATE_FIELDS),
         "## `candidates`: one row for each decision",
         _fields(CANDIDATE_FIELDS),
-        "If nodes load models on demand, each row also has:",
-        _fields(LOADING_FIELDS, len(CANDIDATE_FIELDS)),
         "## Beside a training job",
         "`state` also has:",
         _fields(JOB_FIELDS, len(STATE_FIELDS)),

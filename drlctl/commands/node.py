@@ -20,7 +20,7 @@ from drlctl.commands.options import (
     named_paths,
     pages_config,
 )
-from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
+from drlctl.console.completion import complete_bundle, complete_scenario
 
 
 def command(
@@ -97,17 +97,6 @@ def command(
         list[Path] | None,
         typer.Option(help="Folder of a built model; may be repeated [default: the scenario's models, built if needed]."),
     ] = None,
-    model: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Model to fetch from --upstream when it is needed; may be repeated [default: none].",
-            autocompletion=complete_model,
-        ),
-    ] = None,
-    preload: Annotated[
-        bool | None,
-        typer.Option("--preload/--no-preload", help="Load all models before serving [default: only those of folders]."),
-    ] = None,
     allow_network: AllowNetworkOption = None,
     data: NodeDataOption = None,
     train_on: TrainOnOption = None,
@@ -138,8 +127,8 @@ def command(
         if tier != "device":
             raise typer.BadParameter("give it to the device, whose traces have the spans of all tiers", param_hint="--traces")
         require("otel")
-    if released and (not controller or model_dir or model):
-        raise typer.BadParameter("give it with --controller, and without --model-dir and --model", param_hint="--released")
+    if released and (not controller or model_dir):
+        raise typer.BadParameter("give it with --controller, and without --model-dir", param_hint="--released")
     if allow_network or data:
         import_from_here()
     pages = pages_config(http, certificate, keys, insecure, listen) if http else None
@@ -156,8 +145,6 @@ def command(
         bundle=str(bundle or ""),
         cost_model=str(cost_model or ""),
         model_dirs=tuple(map(str, model_dir or ())),
-        models=tuple(model or ()),
-        preload=preload,
         training=TrainingAccess(
             networks=tuple(allow_network or ()), data=named_paths(data or ()), state_dir=str(state_dir or ""), train_on=train_on or ""
         ),

@@ -154,11 +154,10 @@ def _cost_model(scenario: Scenario, pair: Pair | None, bundle: Path | None) -> c
 
 def _releases_versions(scenario: Scenario, policy: str, controller: str) -> bool:
     """Whether the versions of the scenario's job come into use.  If its job trains the model in vain, a note says why."""
-    from drlctl.workflows.jobs.beside_requests import obstacle_to_releases
 
     if not scenario.trains_its_model:
         return False
-    obstacle = "--policy" if policy else "--controller" if controller else obstacle_to_releases(scenario)
+    obstacle = "--policy" if policy else "--controller" if controller else ""
     if obstacle:
         note(f"the job trains {scenario.model}, but with {obstacle} the nodes keep its first version")
     return not obstacle

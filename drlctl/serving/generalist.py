@@ -17,7 +17,6 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import schema_of
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.artifacts.losses import find_techniques
-from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import Profile
 
 log = logging.getLogger(__name__)
@@ -63,6 +62,4 @@ def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     replace = msgspec.structs.replace
     full = profile.variants[profile.full_variant]
     techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(full.exit_taken))
-    tiers = {tier: replace(scenario.topology.tier(tier), model_memory_bytes=None) for tier in TIERS}
-    topology = replace(scenario.topology, distribute=False, **tiers)
-    return replace(scenario.of_model(profile.model), techniques=techniques, topology=topology, job=None)
+    return replace(scenario.of_model(profile.model), techniques=techniques, job=None)

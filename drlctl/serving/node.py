@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
-from drlctl.runtime.node.provision import first_model
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.serving.device_policy import DeviceBundles
@@ -87,7 +87,7 @@ def _fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
         return None
     signers = Keyring(Path(config.keys)).signers() if config.keys else None
-    return queue_price_fallback(Path(config.cost_model), first_model(config), signers)
+    return queue_price_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model, signers)
 
 
 def main(argv: list[str] | None = None) -> int:

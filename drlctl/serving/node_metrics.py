@@ -33,13 +33,9 @@ EVENTS: dict[str, str] = {
     "refused_queue_full": "A request was refused, because the queue was full.",
     "refused_rate": "A request was refused, because its tenant sent more than it may.",
     "overruns": "An emulated computation took longer on this host than on the tier that it emulates.",
-    "loads": "A part of a model was loaded into memory.",
-    "evictions": "A part of a model was removed from memory.",
-    "failed_loads": "A part of a model could not be loaded.",
     "cache_hits_exact": "The result cache had the answer to an equal input.",
     "cache_hits_similar": "The result cache had the answer to a similar input.",
     "cache_misses": "The result cache did not have the answer.",
-    "dropped_queries": "A query for a part of a model was dropped, because its sender had too many open.",
     "malformed": "A message was damaged, or its sender was not allowed to send it.",
     "faults": "A message or event caused an error in the node.  Please report it.",
 }
@@ -142,7 +138,7 @@ NODE_METRICS = (
         "gauge",
         "1 for each variant of a model that is in memory",
         {"model": (), "variant": ()},
-        lambda report: [(tuple(name.split("/", 1)), 1) for name in report.telemetry[0].loaded],
+        lambda report: [(tuple(name.split("/", 1)), 1) for name in report.providers],
     ),
     NodeMetric(
         "drlctl_node_upstream_up",

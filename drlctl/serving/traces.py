@@ -62,7 +62,6 @@ def steps_of(times: Breakdown, index: int = 0) -> SpanTree:
         "inspect": times.reuse_s[index],
         "preprocess": times.preprocess_s if on_device else 0.0,
         "decision": times.decision_s if on_device else 0.0,
-        "load": times.load_s[index],
         "queue": times.queue_s[index],
         "compute": times.compute_s[index],
         "codec": times.codec_s[index],

@@ -39,7 +39,7 @@ def in_scenario(
     if providers:
         own = msgspec.structs.replace(topology.tier(node.tier), providers=providers)
         topology = msgspec.structs.replace(topology, **{node.tier: own})
-    folders = node.model_dirs if node.model_dirs or node.models or released else tuple(map(str, ensure_models(scenario.models)))
+    folders = node.model_dirs if node.model_dirs or released else tuple(map(str, ensure_models(scenario.models)))
     return msgspec.structs.replace(
         node,
         model_dirs=folders,

@@ -1,4 +1,4 @@
-"""The move of a service from one edge to another: first its models and its cache, then its devices."""
+"""The move of a service from one edge to another: first its cache, then its devices."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable
 import msgspec
 
 from drlctl.runtime.errors import InvalidConfig, PeerError
-from drlctl.runtime.messages import Offer, Redirect, Redirected, TakenOver, TakeOver
+from drlctl.runtime.messages import DevicesQuery, DevicesReport, Offer, TakenOver, TakeOver
 from drlctl.runtime.transport.session import Session, session_ids
-from drlctl.runtime.transport.sockets import Context, is_local, is_wildcard
+from drlctl.runtime.transport.sockets import Context
 
 POLL_S = 0.05
 
@@ -20,10 +20,6 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
 
     source: str
     target: str
-    models: tuple[str, ...]
-    fetched_bytes: int
-    num_unloaded: int
-    """As in TakenOver."""
     num_answers: int
     """Cached answers that the target has stored."""
     num_moved: int
@@ -34,41 +30,33 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
 
 
-def move(
-    context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None], release: Callable[[], None] | None = None
-) -> Moved:
+def move(context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None], release: Callable[[], None]) -> Moved:
     """Move the service between the edges at two addresses. `wait_s`: longest wait for the devices. `tell` gets each step.
 
-    `release`: brings a release with the move into use. Without it the source is told directly, and forgets the move when it stops.
+    `release`: brings a release with the move into use.
     Raises InvalidConfig if the target is unfit, PeerError if it cannot take over, PeerLost and NotAllowed. No device is redirected
     before the target is ready, and a move that was interrupted can be repeated.
     """
-    if is_local(source) != is_local(target) or is_wildcard(source) or is_wildcard(target):
-        raise InvalidConfig(f"give both addresses as the devices reach them, not with 0.0.0.0 or 127.0.0.1; got {source} and {target}")
     began_s = time.monotonic()
     ids = session_ids()
     with Session(context, source) as old, Session(context, target) as new:
         before = old.offer()
         after = new.offer()
         _check(before, after)
-        tell(f"{after.name} copies {', '.join(before.models)} and the cache of {before.name}")
+        tell(f"{after.name} copies the cache of {before.name}")
         copied = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source))
         tell(f"{before.name} sends its devices to {after.name}")
-        first = left = old.ask(Redirect(request_id=next(ids), target=target if release is None else None), Redirected)[0]
-        if release is not None:
-            release()
-            left = old.ask(Redirect(request_id=next(ids), target=None), Redirected)[0]
+        first = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
+        release()
+        left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
         until_s = time.monotonic() + wait_s
         while left.num_devices and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            left = old.ask(Redirect(request_id=next(ids), target=None), Redirected)[0]
+            left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
         rest = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
     return Moved(
         source=before.name,
         target=after.name,
-        models=tuple(before.models),
-        fetched_bytes=copied.fetched_bytes,
-        num_unloaded=copied.num_unloaded,
         num_answers=copied.num_answers + rest.num_answers,
         num_moved=max(0, first.num_devices - left.num_devices),
         num_staying=left.num_devices,
@@ -82,8 +70,10 @@ def _check(source: Offer, target: Offer) -> None:
         raise InvalidConfig(f"expected two edges, but both addresses belong to {source.name}")
     if target.stopping:
         raise InvalidConfig(f"{target.name} is stopping; choose another edge")
+    if target.models != source.models:
+        raise InvalidConfig(f"{target.name} does not serve the same release as {source.name}; `drlctl status` shows why")
     if len(target.load.nodes) < len(source.load.nodes):
-        raise InvalidConfig(f"{source.name} reaches a cloud and {target.name} does not, so requests would fail; check its --upstream")
+        raise InvalidConfig(f"{source.name} reaches a cloud and {target.name} does not, so requests would fail; see `drlctl status`")
 
 
 def _take_over(session: Session, name: str, query: TakeOver) -> TakenOver:

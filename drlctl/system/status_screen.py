@@ -110,7 +110,7 @@ def _loaded(status: SystemStatus) -> list[str]:
     nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_told(status)}
     holders: dict[str, list[str]] = {}
     for name, node in nodes.items():
-        holders.setdefault(", ".join(node.loaded) or "no model", []).append(name)
+        holders.setdefault(", ".join(node.versions) or "no model", []).append(name)
     return [f"in memory of {_listed(names)}: {loaded}" for loaded, names in holders.items()]
 
 

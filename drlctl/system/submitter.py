@@ -10,7 +10,6 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple, TypedDict
 
 import msgspec
@@ -18,9 +17,8 @@ import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel, unknown_name
-from drlctl.runtime.messages import MAX_FILE_BYTES, Outcome, Submit
+from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
@@ -257,12 +255,12 @@ class Submitter:
     def _ask(self, name: str) -> ServedModel:
         num_breaks = self._connect().num_breaks
         address, deadline_s = self._locate()
-        with Context(self._keys, self._insecure) as context, Session(context, address) as session, TemporaryDirectory() as folder:
+        with Context(self._keys, self._insecure) as context, Session(context, address) as session:
             status = session.status()
             first = served_model(status, address)
             if name and name not in status.models:
                 raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
-            manifest, _ = fetch_manifest(session, name or first, ArtifactStore(Path(folder), MAX_FILE_BYTES))
+            manifest = fetch_manifest(session, name or first)
         return ServedModel(manifest, status.emulated, deadline_s, num_breaks)
 
     def _connect(self) -> Multiplexer:

@@ -14,7 +14,6 @@ The exit's head runs with the last stage.  A decision with early exit has severa
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
@@ -112,8 +111,6 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """None: inputs are tensors."""
     similarity: tuple[float, ...] = ()
     """[D] structural similarity between a picture and what can be rebuilt of it from the sent data; empty: not measured."""
-    load_s: tuple[tuple[float, float, float], ...] = ()
-    """[D] seconds that device, edge and cloud need to load their stages; empty: all models stay in memory."""
     joules: tuple[float, ...] = ()
     """[V] energy from a table, of all tiers that it has energies of; empty: the device's, from `compute_power` and `radio_power`."""
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
@@ -159,13 +156,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
-        for name in ("load_s", "similarity"):
-            if len(getattr(self, name)) not in (0, len(self.decisions)):
-                raise InvalidProfile(
-                    f"cost model: {name} has {len(getattr(self, name))} entries for {len(self.decisions)} decisions, needs one each or none"
-                )
-        if not all(math.isfinite(value) and value >= 0 for values in self.load_s for value in values):
-            raise InvalidProfile("cost model: every load_s must be finite and >= 0")
+        if len(self.similarity) not in (0, len(self.decisions)):
+            raise InvalidProfile(
+                f"cost model: similarity has {len(self.similarity)} entries for {len(self.decisions)} decisions, needs one each or none"
+            )
         for name in ("uplink_down_bytes_per_s", "wan_down_bytes_per_s", "deadline_s"):
             if not (math.isfinite(getattr(self, name)) and getattr(self, name) > 0):
                 raise InvalidProfile(f"cost model: {name} must be finite and > 0, got {getattr(self, name)}")
@@ -308,9 +302,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
         per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
         columns = {name: tuple(getattr(self, name)[exit_path] for _, exit_path in exit_paths) for name in per_exit_path}
-        for name in ("load_s", "similarity"):
-            if values := getattr(self, name):
-                columns[name] = tuple(values[index] for index in keep)
+        if self.similarity:
+            columns["similarity"] = tuple(self.similarity[index] for index in keep)
         return msgspec.structs.replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)
 
     @cached_property
@@ -404,7 +397,6 @@ def build_cost_model(
         link_ranges=(link_range(scenario, profile.uplink, "uplink"), link_range(scenario, profile.wan, "wan")),
         shortest_gap_s=shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
-        load_s=tuple(_load_s(profile, decision) for decision in chosen) if any(map(topology.loads_late, TIERS)) else (),
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
         models=profile.models,
         late_error=tuple(late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
@@ -437,14 +429,6 @@ def _files(profile: Profile, split: str) -> FileInputs | None:
         return None
     fixed_s, per_byte_s = zip(*(profile.files.decode_s[tier] for tier in TIERS), strict=True)
     return FileInputs(mean_bytes=profile.files.mean_bytes(split), decode_s_per_byte=per_byte_s, decode_s=fixed_s)
-
-
-def _load_s(profile: Profile, decision: Decision) -> tuple[float, float, float]:
-    """Seconds that device, edge and cloud each need to load their stages as one segment, with the weights."""
-    info = profile.needed_loading().variants[decision.variant]
-    bounds = itertools.pairwise((0, *decision.cuts, profile.end(decision)))
-    device_s, edge_s, cloud_s = (info.weights_s + info.load_s(start, stop) if start < stop else 0.0 for start, stop in bounds)
-    return device_s, edge_s, cloud_s
 
 
 def _check_decision(profile: Profile, decision: Decision) -> None:

@@ -20,7 +20,6 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
-from drlctl.envs.features.loading import LOADING_FIELDS, LoadingEncoder
 from drlctl.envs.observation_batch import ROW, RawState
 from drlctl.runtime.messages import Observation
 
@@ -96,19 +95,13 @@ SCHEMA = "1"
 
 
 def schema_of(cost_model: CostModel) -> str:
-    """The version and the optional groups of the features that an `Encoder` of this cost model computes, such as `1+loading`."""
-    groups = {"loading": cost_model.load_s, "job": cost_model.job}
-    return "+".join([SCHEMA, *(name for name, used in groups.items() if used)])
+    """The name of the features that an `Encoder` of this cost model computes: their version, with `+job` beside a training job."""
+    return SCHEMA if cost_model.job is None else f"{SCHEMA}+job"
 
 
 def state_fields(cost_model: CostModel) -> tuple[Field, ...]:
     """The fields of the state: STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
     return STATE_FIELDS if cost_model.job is None else (*STATE_FIELDS, *JOB_FIELDS)
-
-
-def candidate_fields(cost_model: CostModel) -> tuple[Field, ...]:
-    """The fields of each candidate: CANDIDATE_FIELDS, and LOADING_FIELDS if nodes load models on demand."""
-    return (*CANDIDATE_FIELDS, *LOADING_FIELDS) if cost_model.load_s else CANDIDATE_FIELDS
 
 
 class Features(NamedTuple):
@@ -216,7 +209,6 @@ class Encoder:
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _state_matrix(cost_model)
         self._candidate_matrix = _candidate_matrix(cost_model)
-        self._loading = LoadingEncoder(cost_model) if cost_model.load_s else None
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
 
     @property
@@ -232,7 +224,7 @@ class Encoder:
         model = self.cost_model
         parts: dict[str, spaces.Space[Any]] = {
             "state": box(state_fields(model)),
-            "candidates": box(candidate_fields(model), model.num_decisions),
+            "candidates": box(CANDIDATE_FIELDS, model.num_decisions),
             "mask": spaces.MultiBinary(model.num_decisions),
         }
         if model.job is not None:
@@ -243,16 +235,13 @@ class Encoder:
     def encode(self, raw: RawState) -> Features:
         """Features of N observations."""
         features = self._encode_requests(raw)
-        if self._loading is not None:
-            cold = self._loading.encode(raw.loaded, raw.matrix.shape[1])
-            features = features._replace(candidates=np.concatenate((features.candidates, cold), axis=2))
         if self._job is None:
             return features
         more, taus, tau_mask = self._job.encode(raw)
         return features._replace(state=np.concatenate((features.state, more), axis=1), taus=taus, tau_mask=tau_mask)
 
     def _encode_requests(self, raw: RawState) -> Features:
-        """Features without those of loading and of a training job."""
+        """Features without those of a training job."""
         num = raw.matrix.shape[1]
         num_candidates = self.cost_model.num_decisions
         features = Features(

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import Encoder, Features, candidate_fields, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder, Features, state_fields
 from drlctl.envs.features.field import BOUND
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, unknown_name
@@ -58,7 +58,7 @@ class FlatFeatures:
     def __init__(self, cost_model: CostModel, names: Sequence[str] = ()) -> None:
         """`names`: the features to use, by default all.  Raises InvalidInput for a name that does not exist."""
         of_state = [field.name for field in state_fields(cost_model)]
-        of_candidate = [field.name for field in candidate_fields(cost_model)]
+        of_candidate = [field.name for field in CANDIDATE_FIELDS]
         for name in names:
             if name not in (*of_state, *of_candidate):
                 raise InvalidInput(unknown_name("feature", name, (*of_state, *of_candidate)))

@@ -5,15 +5,14 @@ Every tier has its own manifest with the times that were profiled on it.  So sim
 
 from __future__ import annotations
 
-import hashlib
 import math
 
 import numpy as np
 from msgspec.structs import asdict
 
-from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, Manifest, PictureInput, SegmentFile, StoredFile, VariantInfo
+from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
-from drlctl.runtime.profiling.profile import Profile, VariantLoading, VariantProfile
+from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
 
@@ -55,7 +54,7 @@ def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec |
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
-        variants={name: _variant(profile, name, info, split, tier, input_spec) for name, info in profile.variants.items()},
+        variants={name: _variant(profile, info, split, tier, input_spec) for name, info in profile.variants.items()},
         pictures=_pictures(profile, tier),
         dataset="",
         built_on=profile.measured_on,
@@ -69,16 +68,14 @@ def _pictures(profile: Profile, tier: Tier) -> PictureInput | None:
     return PictureInput(decode_s=fixed_s, decode_s_per_byte=per_byte_s)
 
 
-def _variant(profile: Profile, name: str, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
+def _variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
     num_exits = len(profile.exit_ends)
     taken = info.exit_taken.get(split, "")
     counts = np.bincount([int(exit) for exit in taken], minlength=num_exits) if taken else np.zeros(num_exits)
     inputs = input_spec or _bytes_spec(info.cut_bytes[0])
-    loading = profile.loading.variants.get(name) if profile.loading is not None else None
     return VariantInfo(
         cuts=tuple((inputs if profile.is_input(cut) else _bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
-        segments=_segments(name, loading) if loading is not None else {},
-        weights=_weights(name, loading) if loading is not None else None,
+        segments={},
         outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),) * num_exits,
         stage_reference_s=info.stage_s.get(tier) or (0.0,) * profile.num_stages,
         head_reference_s=info.head_s[tier],
@@ -88,29 +85,6 @@ def _variant(profile: Profile, name: str, info: VariantProfile, split: str, tier
         reconstruction_ssim=info.reconstruction_ssim,
         size_bytes=info.size_bytes,
     )
-
-
-def _segments(variant: str, loading: VariantLoading) -> dict[str, SegmentFile]:
-    return {
-        key: SegmentFile(
-            path=key,
-            sha256=_digest(variant, key),
-            num_bytes=num_bytes,
-            weights=(WEIGHTS_NAME,) if loading.weights_bytes and key not in loading.standalone else (),
-        )
-        for key, num_bytes in loading.graph_bytes.items()
-    }
-
-
-def _weights(variant: str, loading: VariantLoading) -> StoredFile | None:
-    if not loading.weights_bytes:
-        return None
-    return StoredFile(path=WEIGHTS_NAME, sha256=_digest(variant, WEIGHTS_NAME), num_bytes=loading.weights_bytes)
-
-
-def _digest(variant: str, path: str) -> str:
-    """A unique digest in place of the file's, because the profile has no contents."""
-    return hashlib.sha256(f"{variant}/{path}".encode()).hexdigest()
 
 
 def _bytes_spec(work_bytes: int) -> TensorSpec:

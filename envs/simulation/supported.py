@@ -24,8 +24,6 @@ from drlctl.runtime.transport.codecs import is_lossless
 def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _of_tier(scenario, tier)]
-    if scenario.topology.distribute:
-        features.append("distribute (nodes that download models)")
     if not has_numba():
         features.append("a missing package (numba, of the extra `train`)")
     return tuple(features)
@@ -51,8 +49,6 @@ def training_steps(scenario: Scenario) -> int:
 def not_modelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
-    if scenario.topology.distribute:
-        features.append("distribute (models that nodes keep from earlier episodes; each simulated episode begins without any)")
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on answers)")
@@ -92,8 +88,6 @@ def _of_tier(scenario: Scenario, tier: Tier) -> Iterator[str]:
         yield f"{tier}.tenancy (shares and quotas, or no admission control)"
     if config.batching.max_batch > 1:
         yield f"{tier}.batching (requests that run together)"
-    if config.model_memory_bytes is not None:
-        yield f"{tier}.model_memory_bytes (loading models)"
     if config.max_waiting < _most_waiting(scenario, tier):
         yield f"{tier}.max_waiting (requests refused because {config.max_waiting} are waiting)"
 

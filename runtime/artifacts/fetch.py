@@ -1,4 +1,4 @@
-"""Blocking download of model files, for a node that starts, or for a thread beside its loop. It resumes after a break.
+"""Blocking downloads: the files of a release from the controller, which resume after a break, and a manifest from a device.
 
 The connection is not emulated, so downloads take the time of the real network.
 """
@@ -8,58 +8,40 @@ from __future__ import annotations
 import hashlib
 import time
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy.typing as npt
 
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, parse_manifest
-from drlctl.runtime.artifacts.segments import Segment, files_of
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import MissingFile, NotAllowed, NotStored, PeerLost, UnknownModel, WrongContent
 from drlctl.runtime.messages import (
     CHUNK_BYTES,
-    MAX_NAME_CHARS,
     Chunk,
     ChunkQuery,
     ManifestFound,
     ManifestQuery,
     NotHere,
-    NotHereReason,
     Refused,
 )
 from drlctl.runtime.transport.retry import RetransmissionTimer
 from drlctl.runtime.transport.session import Session
 
 ANSWER_S = 10.0
-"""Longest wait for an answer of the node above, which may have to fetch the file itself."""
+"""Longest wait for an answer of the controller."""
 AGAIN_S = 0.2
 """First wait before a query is repeated. It adapts to slow links (runtime/transport/retry.py)."""
-TEMPORARY: tuple[NotHereReason, ...] = ("peer_lost", "overload")
-"""Reasons after which a query is repeated. A node that has just started may not have reached the node above it yet."""
 
-Answer = TypeVar("Answer", ManifestFound, Chunk)
 Array = npt.NDArray[Any]
 
 
-def fetch_manifest(session: Session, model: str, store: ArtifactStore) -> tuple[Manifest, StoredFile]:
-    """Fetch the manifest of a model from the node above into the store. Returns the manifest and its file.
-
-    Raises UnknownModel if no node above has the model, PeerLost without an answer, NotAllowed if the key lacks the role,
-    and the errors of `fetch_file`.
-    """
-    found, _ = _ask(session, ManifestQuery(model=model), ManifestFound, model, RetransmissionTimer(AGAIN_S))
-    file = StoredFile(path=MANIFEST_NAME, sha256=found.sha256, num_bytes=found.num_bytes)
-    manifest = parse_manifest(fetch_file(session, file, store), f"the manifest of {model!r} from {session.address}")
+def fetch_manifest(session: Session, model: str) -> Manifest:
+    """Ask a device for the manifest of a model. Raises the errors of `Session.ask`, and UnknownModel for an invalid answer."""
+    _, tensors = session.ask(ManifestQuery(request_id=0, model=model), ManifestFound, ANSWER_S)
+    manifest = parse_manifest(b"".join(tensor.tobytes() for tensor in tensors), f"the manifest of {model!r} from {session.address}")
     if manifest.model != model:
         raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
-    return manifest, file
-
-
-def fetch_segments(session: Session | None, manifest: Manifest, segments: list[Segment], store: ArtifactStore) -> None:
-    """Fetch all files of these segments that are not in the store. Raises like `fetch_file`."""
-    files = {file.sha256: file for segment in segments for file in files_of(manifest, segment)}
-    for file in files.values():
-        fetch_file(session, file, store)
+    return manifest
 
 
 def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
@@ -98,7 +80,7 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
     data = bytearray(parts.beginning(file.sha256)[: file.num_bytes] if parts is not None else b"")
     timer = RetransmissionTimer(AGAIN_S)
     while len(data) < file.num_bytes:
-        chunk, tensors = _ask(session, ChunkQuery(sha256=file.sha256, offset=len(data)), Chunk, file.sha256, timer, len(data))
+        chunk, tensors = _ask(session, ChunkQuery(sha256=file.sha256, offset=len(data)), timer)
         due = min(CHUNK_BYTES, file.num_bytes - len(data))
         if chunk.num_bytes != file.num_bytes or len(tensors) != 1 or tensors[0].nbytes != due:
             raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got a part of one of {chunk.num_bytes}")
@@ -112,35 +94,21 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
     return bytes(data)
 
 
-def _ask(
-    session: Session, query: ManifestQuery | ChunkQuery, kind: type[Answer], name: str, timer: RetransmissionTimer, offset: int = 0
-) -> tuple[Answer, list[Array]]:
-    """Send a query and return the answer. Repeat it without an answer, or while the file is temporarily unavailable."""
+def _ask(session: Session, query: ChunkQuery, timer: RetransmissionTimer) -> tuple[Chunk, list[Array]]:
+    """Send a query, repeat it until it is answered, and return the answer."""
     until_s = time.perf_counter() + ANSWER_S
     timer.send(time.perf_counter())
     session.send(query)
-    trouble = "did not answer"
-    refused = False
     while (now_s := time.perf_counter()) < until_s:
-        received = session.receive(min(AGAIN_S if refused else timer.wait_s, until_s - now_s))
-        if received is None:
-            (timer.send if refused else timer.send_again)(time.perf_counter())
-            refused = False
-            session.send(query)
-            continue
-        answer, tensors = received
-        if isinstance(answer, kind) and _is_about(answer, name, offset):
-            timer.answered(time.perf_counter())
-            return answer, tensors
-        if isinstance(answer, Refused):
-            raise NotAllowed(f"{session.address}: {answer.message}")
-        if isinstance(answer, NotHere) and answer.name == name:
-            trouble = answer.message
-            refused = True
-            if answer.reason not in TEMPORARY:
-                raise UnknownModel(f"{session.address} cannot deliver {name[:MAX_NAME_CHARS]}: {trouble}")
-    raise PeerLost(f"{session.address} did not deliver {name[:MAX_NAME_CHARS]} within {ANSWER_S:g} s: {trouble}")
-
-
-def _is_about(answer: ManifestFound | Chunk, name: str, offset: int) -> bool:
-    return answer.model == name if isinstance(answer, ManifestFound) else (answer.sha256, answer.offset) == (name, offset)
+        match session.receive(min(timer.wait_s, until_s - now_s)):
+            case None:
+                timer.send_again(time.perf_counter())
+                session.send(query)
+            case Chunk(sha256=query.sha256, offset=query.offset) as chunk, tensors:
+                timer.answered(time.perf_counter())
+                return chunk, tensors
+            case Refused(message=text), _:
+                raise NotAllowed(f"{session.address}: {text}")
+            case NotHere(sha256=query.sha256), _:
+                raise UnknownModel(f"file {query.sha256[:12]} is missing or damaged on the controller; `drlctl release` copies it again")
+    raise PeerLost(f"{session.address} did not deliver file {query.sha256[:12]} within {ANSWER_S:g} s")

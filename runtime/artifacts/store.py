@@ -1,4 +1,4 @@
-"""A store of model files by SHA-256: those in local model folders, and fetched ones in a directory.
+"""A store of the files of releases, by SHA-256.
 
     <directory>/<sha256>      one file each; its modification time is that of its last use
     <directory>/.<sha256>     the beginning of a file whose download has not ended
@@ -16,13 +16,13 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, path_of
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile
 from drlctl.runtime.errors import MissingFile, NotStored, WrongContent
 from drlctl.runtime.files import write_atomically
 
@@ -41,41 +41,30 @@ class FilePart(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ArtifactStore:
-    """Verified files. Thread-safe. `max_bytes` limits the directory of fetched files. Model folders are only read.
+    """Verified files. Thread-safe. `max_bytes` limits their total size."""
 
-    Raises UnknownModel for a folder without a model.
-    """
-
-    def __init__(self, directory: Path, max_bytes: int, folders: Sequence[Path] = (), clock_ns: Callable[[], int] = time.time_ns) -> None:
+    def __init__(self, directory: Path, max_bytes: int, clock_ns: Callable[[], int] = time.time_ns) -> None:
         self._directory = directory
         self._max_bytes = max_bytes
         self._clock_ns = clock_ns
-        self._in_folders: dict[str, Path] = {}
         self._held: dict[Hashable, frozenset[str]] = {}
         self._lock = threading.Lock()
-        for folder in folders:
-            self._in_folders.update(_files_in(folder))
         _remove_temporary_files(directory, clock_ns())
 
     # ------------------------------------------------------------ reading
 
-    def has(self, sha256: str) -> bool:
-        """Whether the file exists. It may be corrupt."""
-        return any(os.path.isfile(path) for path in self._places(sha256))
-
     def read(self, sha256: str) -> bytes | None:
-        """The whole file, verified; None if it is missing. Fetched files that are corrupt are removed and count as missing."""
-        for path in self._places(sha256):
-            try:
-                data = path.read_bytes()
-            except OSError:
-                continue
-            if hashlib.sha256(data).hexdigest() == sha256:
-                self._touch(path)
-                return data
-            if path.parent == self._directory:
-                _remove(path)
-        return None
+        """The whole file, verified; None if it is missing. A corrupt file is removed and counts as missing."""
+        path = self._directory / sha256
+        try:
+            data = path.read_bytes()
+        except OSError:
+            return None
+        if hashlib.sha256(data).hexdigest() != sha256:
+            _remove(path)
+            return None
+        self._touch(path)
+        return data
 
     def read_part(self, sha256: str, offset: int, num_bytes: int) -> FilePart | None:
         """At most `num_bytes` bytes from `offset` on; None if the file is missing.
@@ -85,17 +74,12 @@ class ArtifactStore:
         if offset == 0:
             whole = self.read(sha256)
             return None if whole is None else FilePart(data=whole[:num_bytes], num_bytes=len(whole))
-        for path in self._places(sha256):
-            try:
-                with path.open("rb") as file:
-                    file.seek(offset)
-                    data = file.read(num_bytes)
-                    size = file.seek(0, 2)
-            except OSError:
-                continue
-            self._touch(path)
-            return FilePart(data=data, num_bytes=size)
-        return None
+        try:
+            with (self._directory / sha256).open("rb") as file:
+                file.seek(offset)
+                return FilePart(data=file.read(num_bytes), num_bytes=file.seek(0, os.SEEK_END))
+        except OSError:
+            return None
 
     # ------------------------------------------------------------ keeping
 
@@ -159,14 +143,9 @@ class ArtifactStore:
         return self._directory / "names" / hashlib.sha256(name.encode()).hexdigest()
 
     def hold(self, holder: Hashable, hashes: Collection[str]) -> None:
-        """Exclude these files from eviction, even if they do not exist yet, until `holder` releases them."""
+        """Exclude these files from eviction, even if they do not exist yet, until `holder` holds others."""
         with self._lock:
             self._held[holder] = frozenset(hashes)
-
-    def release(self, holder: Hashable) -> None:
-        """Allow the eviction of the holder's files. Safe to call twice."""
-        with self._lock:
-            self._held.pop(holder, None)
 
     def evict_all(self) -> bool:
         """Evict every file that is not held, to make room on a full disk. Returns whether there was one."""
@@ -209,16 +188,10 @@ class ArtifactStore:
                     continue  # another process evicted it
                 yield status.st_mtime_ns, status.st_size, path
 
-    def _places(self, sha256: str) -> Iterator[Path]:
-        if sha256 in self._in_folders:
-            yield self._in_folders[sha256]
-        yield self._directory / sha256
-
     def _touch(self, path: Path) -> None:
-        if path.parent == self._directory:
-            at_ns = self._clock_ns()
-            with suppress(OSError):  # another process evicted or owns it; it then only seems to be used less recently
-                os.utime(path, ns=(at_ns, at_ns))
+        at_ns = self._clock_ns()
+        with suppress(OSError):  # another process evicted or owns it; it then only seems to be used less recently
+            os.utime(path, ns=(at_ns, at_ns))
 
 
 class StoredModel:
@@ -246,14 +219,6 @@ def manifest_file(folder: Path) -> StoredFile:
 def stored_files(manifest: Manifest) -> list[StoredFile]:
     """All files that a manifest names."""
     return [file for info in manifest.variants.values() for file in (*info.segments.values(), info.weights) if file is not None]
-
-
-def _files_in(folder: Path) -> Iterator[tuple[str, Path]]:
-    """(SHA-256, path) of the folder's manifest and of all files in it."""
-    manifest = load_manifest(folder)
-    yield manifest_file(folder).sha256, folder / MANIFEST_NAME
-    for file in stored_files(manifest):
-        yield file.sha256, path_of(folder, file)
 
 
 def _remove(path: Path) -> None:

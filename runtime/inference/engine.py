@@ -1,6 +1,6 @@
 """Computation of model segments with ONNX Runtime.
 
-Sessions are created when they are first needed, from files that match the manifest's hashes, and kept until they are unloaded. All
+Sessions are created when they are first needed, from files that match the manifest's hashes, and then kept. All
 threads share them. A session takes time to load, and has a copy of all weights but those of convolutions. So most segments run as a
 chain of their stages' sessions (`VariantInfo.sessions`).
 
@@ -103,30 +103,15 @@ class Engine:
             early_exit = bool(self._info(name).exit_thresholds)
             for segment in self.manifest.segments(tier, early_exit=early_exit):
                 self.load(name, *segment)
-        self.free_file_contents()
+        with self._loading:
+            self._weights.clear()  # the sessions have copies
+        return_free_memory()
 
     def load(self, variant: str, start: int, stop: int, exit: int | None) -> None:
         """Load one segment. Raises UnknownModel, for example MissingFile for a file that cannot be read."""
         self._runner(variant, start, stop, exit)
         if (twin := self.threaded(variant)) is not None:
             twin.load(variant, start, stop, exit)
-
-    def free_file_contents(self) -> None:
-        """Free the weights as they were read, of which the sessions have copies. A further segment reads them again."""
-        with self._loading:
-            self._weights.clear()
-        return_free_memory()
-
-    def unload(self, variant: str, start: int, stop: int, exit: int | None) -> None:
-        """Free one segment, if loaded. The last segment of a variant also frees its weights."""
-        if self._twin is not None:
-            self._twin.unload(variant, start, stop, exit)
-        with self._loading:
-            self._runners.pop((variant, start, stop, exit), None)
-            if all(loaded[0] != variant for loaded in self._runners):
-                self._weights.pop(variant, None)
-            elif variant in self._weights and (optimised := self._weights[variant].optimised):
-                optimised.clear()
 
     def run(self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Compute stages [start, stop) and the head of `exit`, if any: tensors of cut `start` -> tensors of cut `stop`, or [logits].
@@ -169,7 +154,7 @@ class Engine:
         if len(runners) == 1:
             return runners[0]
         if info.is_worth_a_session(start, stop, sum(runner.session.shared_bytes for runner in runners)):
-            with suppress(MissingFile):  # a node that loads on demand has only the files of the stages
+            with suppress(MissingFile):  # a node fetches from a release only the files of the stages
                 return self._session(variant, start, stop, exit)
         return _Chain(runners)
 

@@ -205,7 +205,7 @@ def _options(graph: Graph) -> ort.SessionOptions:
     options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads would use a core after each run
     _limit_shared_memory()
     options.add_session_config_entry("session.use_env_allocators", "1")
-    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that unloading frees the weights
+    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that dropping a model frees the weights
     if graph.weights:
         options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     return options

@@ -34,11 +34,10 @@ from drlctl.runtime.messages.artifacts import (
     MAX_FILE_BYTES,
     Chunk,
     ChunkQuery,
-    DistributionMessage,
+    FileMessage,
     ManifestFound,
     ManifestQuery,
     NotHere,
-    NotHereReason,
 )
 from drlctl.runtime.messages.common import (
     MAX_NAME_CHARS,
@@ -78,11 +77,11 @@ from drlctl.runtime.messages.control import (
 from drlctl.runtime.messages.edges import (
     CachePage,
     CacheQuery,
+    DevicesQuery,
+    DevicesReport,
     EdgeMessage,
     Offer,
     OfferQuery,
-    Redirect,
-    Redirected,
     ServiceQuery,
     TakenOver,
     TakeOver,
@@ -177,7 +176,7 @@ Message = (
     | StatusQuery
     | StatusReport
     | ControllerReport
-    | DistributionMessage
+    | FileMessage
     | EdgeMessage
     | SiteMessage
     | TrainingMessage

@@ -58,7 +58,7 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     decides: bool = False
     """The client is its own controller: it receives each Observation, and answers with Decided on the same connection."""
     is_guest: bool = False
-    """The nodes keep the caches and loaded models that clients share, even if no other client is present."""
+    """The nodes keep the caches that clients share, even if no other client is present."""
     client: int = 0
     """The sender's number of the client, as in Work."""
 

@@ -1,11 +1,11 @@
 """Messages with which a device chooses its edge, and with which a service moves to another edge.
 
-    device    OfferQuery  ──►  each edge that it trusts   ──►  Offer            twice a second
-    operator  TakeOver    ──►  the new edge               ──►  TakenOver        repeated until it is done
-    new edge  CacheQuery  ──►  the old edge               ──►  CachePage        after the models (artifacts.py)
-    operator  Redirect    ──►  the old edge               ──►  Redirected       repeated until its devices have left
+    device    OfferQuery    ──►  each edge that it trusts  ──►  Offer          twice a second
+    operator  TakeOver      ──►  the new edge              ──►  TakenOver      repeated until it is done
+    new edge  CacheQuery    ──►  the old edge              ──►  CachePage
+    operator  DevicesQuery  ──►  the old edge              ──►  DevicesReport  repeated until its devices have left
 
-Each question may be lost or repeated. Devices learn of a move from the next Offer.
+Each question may be lost or repeated. The old edge learns of a move from a release, and its devices from the next Offer.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class TakeOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Operator to an edge: copy the models and the result cache of the edge at `source`. With the same id again: how far is it?"""
+    """Operator to an edge: copy the result cache of the edge at `source`. With the same id again: how far is it?"""
 
     request_id: int
     source: Address
-    after: Count | None = None
+    after: Count = 0
     """`last` of an earlier TakenOver: copy only the answers that were cached since."""
 
 
@@ -60,12 +60,8 @@ class TakenOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Answer to TakeOver."""
 
     request_id: int
-    phase: Literal["copying", "loading", "done", "failed"]
+    phase: Literal["copying", "done", "failed"]
     error: str = ""
-    fetched_bytes: Count = 0
-    """Model files that the edge did not have."""
-    num_unloaded: Count = 0
-    """Segments that stay on the disk until a request needs them, because the memory for models is full."""
     num_answers: Count = 0
     """Cached answers that it has stored."""
     last: Count = 0
@@ -88,16 +84,14 @@ class CachePage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     has_more: bool
 
 
-class Redirect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Operator to an edge: send your devices to the edge at `target`."""
+class DevicesQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Operator to an edge: which devices use you?"""
 
     request_id: int
-    target: Address | None
-    """None: change nothing, and only answer."""
 
 
-class Redirected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Answer to Redirect."""
+class DevicesReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Answer to DevicesQuery."""
 
     request_id: int
     num_devices: Count
@@ -106,5 +100,5 @@ class Redirected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Names of the first of them."""
 
 
-ServiceQuery = OfferQuery | TakeOver | CacheQuery | Redirect
-EdgeMessage = ServiceQuery | Offer | TakenOver | CachePage | Redirected
+ServiceQuery = OfferQuery | TakeOver | CacheQuery | DevicesQuery
+EdgeMessage = ServiceQuery | Offer | TakenOver | CachePage | DevicesReport

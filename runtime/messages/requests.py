@@ -179,20 +179,17 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
-    load_s: float = 0.0
-    """Part of the dwell: waiting for model segments to be in memory."""
 
     def __post_init__(self) -> None:
         if not (
             0.0 <= self.queue_s < INF
             and 0.0 <= self.reuse_s < INF
-            and 0.0 <= self.load_s < INF
             and 0.0 <= self.compute_s < INF
             and 0.0 <= self.codec_s < INF
             and 0.0 <= self.dwell_s < INF
             and 0.0 <= self.upstream_s < INF
         ):
-            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s", "load_s")
+            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s")
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -245,8 +242,6 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     """From logits to outcome, on the device."""
     reuse_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Inspecting the input for cache and filter, waiting for the inspection included, per tier."""
-    load_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Waiting for model segments to be in memory (for space, for files from above, for loading), per tier."""
 
     def total_s(self) -> float:
         """Sum of all parts, seconds."""
@@ -261,7 +256,6 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
             + sum(self.transfer_s)
             + self.postprocess_s
             + sum(self.reuse_s)
-            + sum(self.load_s)
         )
 
 

@@ -59,8 +59,6 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Emulated computations for which the host took longer than the emulated tier would have."""
     tenants: tuple[TenantBacklog, ...] = ()
     """The queue by tenant; empty on nodes with a single tenant."""
-    loaded: tuple[str, ...] = ()
-    """Variants in memory, as `model/variant`: the weights and at least one segment."""
     pace: NotNegative = 0.0
     """Recent duration of computations relative to the expected one; 0 if unknown (runtime/protocol/admission.py)."""
     versions: dict[str, Version] = {}
@@ -100,8 +98,6 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     age_s: NotNegative
     """Age of the report, which comes with heartbeats and acknowledgements; 0 for the device itself."""
     reachable: bool = True
-    loaded: tuple[str, ...] = ()
-    """Variants in memory, as in NodeTelemetry. The node loads or fetches others when a request first needs them."""
     time_factor: NotNegative = 1.0
     """Its computations take this many times as long as the policy's cost model says for its tier."""
     cores: Count = 0

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import platform
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
@@ -19,7 +18,6 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
@@ -36,8 +34,6 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     """What a machine gets from its process or from the simulator, beside its configuration."""
 
     models: HostedModels
-    manifests: Mapping[str, StoredFile] = {}
-    model_memory: ModelMemory | None = None
     fixed_fractions: dict[str, dict[str, float]] = {}
     """By model and variant, if the node forms batches (runtime/inference/batch_cost.py)."""
     release: HeldRelease | None = None
@@ -66,8 +62,6 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         _peers(config, equipment),
         Downstream(equipment.bytes_of, topology.telemetry_period_s),
         cache=tier.cache,
-        manifests=equipment.manifests,
-        model_memory=equipment.model_memory,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
         release=equipment.release,
         read_invitation=equipment.read_invitation,

@@ -18,26 +18,19 @@ from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen
 
 
-class ModelSources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Sources of a node's models, and when they are loaded."""
-
-    model_dirs: tuple[FilePath, ...] = ()
-    """Folders of built models."""
-    models: tuple[str, ...] = ()
-    """Models fetched from the node above: their manifests at the start, other files when they are first needed."""
-    preload: bool | None = None
-    """Load all models before the node serves. None: yes if all have folders and memory is not limited."""
-    store_dir: FilePath = ""
-    """Folder for fetched files; empty: a folder in the cache that all nodes of this host share."""
-    store_bytes: int = 4 << 30
-    """Most bytes of fetched files on the disk."""
-
-
-class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The configuration of a node process. Emulated slowdowns are relative to the first of its models."""
 
     name: str
     tier: Tier
+    model_dirs: tuple[FilePath, ...] = ()
+    """Folders of built models, for a node that belongs to no site."""
+    preload: bool = True
+    """Whether it loads and measures its models before it serves. A node that only trains saves that time and memory."""
+    store_dir: FilePath = ""
+    """Folder for the files of releases; empty: a folder in the cache that all nodes of this host share."""
+    store_bytes: int = 4 << 30
+    """Most bytes of those files on the disk."""
     listen: str = "tcp://127.0.0.1:*"
     insecure: bool = False
     """Allow connections to and from other hosts that are neither encrypted nor authenticated."""
@@ -77,8 +70,6 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
         if self.bundle and self.tier != "device":
             raise InvalidConfig(f"only a device takes --bundle; this node is the {self.tier}")
-        if self.takes_released_models and (self.preload is False or self.topology.tier(self.tier).model_memory_bytes is not None):
-            raise InvalidConfig("a node keeps the models of its releases in memory: remove model_memory_bytes and --no-preload")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.upstream and self.tier == "cloud":
@@ -92,7 +83,7 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def takes_released_models(self) -> bool:
         """Whether its models are those of its controller's releases."""
-        return bool(self.controller) and not self.model_dirs and not self.models
+        return bool(self.controller) and not self.model_dirs
 
     @property
     def signers_dir(self) -> Path | None:
@@ -105,11 +96,6 @@ class NodeConfig(ModelSources, frozen=True, kw_only=True, forbid_unknown_fields=
     def finds_edges(self) -> bool:
         """Whether it learns of edges while it runs."""
         return self.discover or self.edges_in_keyring
-
-    @property
-    def origin(self) -> str:
-        """The node and the sources of its models. A node uses the models of an earlier start only if this is the same."""
-        return " ".join((self.name, *sorted(self.above)))
 
 
 def load_node_config(path: Path) -> NodeConfig:

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.inference.batch_cost import fixed_fractions
 from drlctl.runtime.keys.identity import split_address
@@ -38,10 +37,8 @@ def equipment_of(
 ) -> Equipment:
     """`first`: the release with which the node starts. Raises InvalidConfig, and the errors of `PolicyStore.own`."""
     batching = config.topology.tier(config.tier).batching
-    if not provision.in_memory and batching.max_batch > 1 and batching.fixed_fraction is None:
-        raise InvalidConfig("batching.fixed_fraction must be set on a node that loads models on demand, which cannot measure it")
     copied = first.models if first is not None else ()
-    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version, one.file) for one in copied] or provision.models)
+    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)
     own = policies.own(provision.models) if policies is not None else None
     fractions = {one.key: one.fixed_fractions for one in copied}
     release = HeldRelease(None, models.in_use, own)
@@ -49,8 +46,6 @@ def equipment_of(
         release = HeldRelease(first.ref, models.in_use, first.policy, first.moved_to)
     return Equipment(
         models=models,
-        manifests=provision.manifests | {one.manifest.model: one.file for one in copied},
-        model_memory=provision.model_memory,
         fixed_fractions=fractions or {name: fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},
         release=release,
         fallback=fallback,

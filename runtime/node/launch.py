@@ -20,7 +20,6 @@ from typing import IO
 import msgspec
 
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
-from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
@@ -278,7 +277,7 @@ def launch_nodes(
     max_similarity: float = 1.0,
     allowance: Allowance = DEFAULT_ALLOWANCE,
     num_devices: int = 1,
-    preload: bool | None = None,
+    preload: bool = True,
     training: TrainingAccess | None = None,
     logs: Path | None = None,
     released: bool = False,
@@ -286,11 +285,10 @@ def launch_nodes(
     """Start cloud, edges and devices as processes that communicate over loopback TCP.
 
     Devices are distributed evenly over the edges. All use `controller`, and `cost_model` for their fallback. `preload` as in
-    ModelSources. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
+    NodeConfig. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
     `max_similarity` and `allowance`: the devices' limits for privacy and for losses.
 
-    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device. With
-    `topology.distribute` only the cloud has the model folders, and the other nodes fetch what they need into their own stores.
+    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
     `logs` as in RunningNodes.
     `released`: all nodes take their models from the releases of `controller`, in place of the folders.
     Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
@@ -325,17 +323,11 @@ def launch_nodes(
             if released:
                 nodes.start(msgspec.structs.replace(config, model_dirs=(), controller=controller, store_dir=store), config.upstream)
             else:
-                nodes.start(_fetching(config, store) if topology.fetches(config.tier) else config, config.upstream)
+                nodes.start(config, config.upstream)
     except BaseException:
         nodes.stop()
         raise
     return nodes
-
-
-def _fetching(config: NodeConfig, store: str) -> NodeConfig:
-    """The configuration of a node without model folders, which fetches models into its own store."""
-    models = tuple(load_manifest(Path(folder)).model for folder in config.model_dirs)
-    return msgspec.structs.replace(config, model_dirs=(), models=models, store_dir=store)
 
 
 def launch_node(config: NodeConfig, directory: Path, entry: str = "drlctl.runtime.node", logs: Path | None = None) -> Process:

@@ -1,6 +1,6 @@
 """The state machine that every node has: its parts, and which of them handles an event.
 
-Requests pass through the pipeline (pipeline.py). Everything else is here: heartbeats, model files, measurements, training and episodes.
+Requests pass through the pipeline (pipeline.py). Everything else is here: heartbeats, measurements, training and episodes.
 The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests and answers them.
 """
 
@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
 from drlctl.runtime import messages
-from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import NOBODY, DistributionMessage, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
+from drlctl.runtime.messages import NOBODY, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.node.releases import HeldRelease, Releases
 from drlctl.runtime.protocol import events
@@ -26,8 +24,6 @@ from drlctl.runtime.protocol.clients import Clients, KnownClient
 from drlctl.runtime.protocol.episode_start import EpisodeStarts
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
-from drlctl.runtime.protocol.loading.distribution import Distribution
-from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.contention import mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
@@ -56,16 +52,11 @@ class NodeMachine:
         downstream: Downstream,
         *,
         cache: CacheConfig | None = None,
-        manifests: Mapping[str, StoredFile] | None = None,
-        model_memory: ModelMemory | None = None,
         power: tuple[ComputePower, RadioPower] | None = None,
         release: HeldRelease | None = None,
         read_invitation: ReadInvitation = trust_nobody,
     ) -> None:
-        """`manifests`: model -> its manifest file, for nodes below. `model_memory`: None if all models are loaded at the start.
-
-        `release`: the one with which it starts; None: only `models`.
-        """
+        """`release`: the one with which it starts; None: only `models`."""
         self.identity = identity
         self.models = models
         self.peers = peers
@@ -74,12 +65,11 @@ class NodeMachine:
         self.counters: Counter[str] = Counter()
         self.is_stopping = False
         self.cache = RequestCache(cache, models)
-        self.distribution = Distribution(models, manifests or {}, model_memory, peers, downstream)
         self.scheduler = Scheduler(identity, peers)
-        self.measurements = Measurements(models, self.scheduler, downstream, identity, self.distribution.loading)
-        self.pipeline = Pipeline(identity, self.cache, self.distribution.loading, self.scheduler, self.measurements, peers, self.counters)
+        self.measurements = Measurements(models, self.scheduler, downstream, identity)
+        self.pipeline = Pipeline(identity, self.cache, self.scheduler, peers, self.counters)
         self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown, read_invitation)
-        self.releases = Releases(release or HeldRelease(None, models.in_use), self.use)
+        self.releases = Releases(release or HeldRelease(None, models.in_use), models.use)
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
         self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
@@ -106,10 +96,8 @@ class NodeMachine:
             case events.MeasuredRun():
                 self.scheduler.finished(event.worker, event.at_s)
                 return [*self.measurements.done(event)]
-            case events.Loaded() | events.FileKept() | events.PartRead():
-                return [*self.distribution.on_event(event)]
             case events.ReleaseLoaded():
-                copied = {one.manifest.model: self.host(one, event.at_s) for one in event.models}
+                copied = {one.manifest.model: self._host(one, event.at_s) for one in event.models}
                 return [*self.releases.on_loaded(event, copied or self.releases.present.models)]
             case events.TrainerDone():
                 return [*self.training.on_done(event.result, event.at_s)]
@@ -149,8 +137,6 @@ class NodeMachine:
                 return self.episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
             case messages.Measure():
                 return self.measurements.ask(self.clients.asking(event.peer, 0, event.at_s), message, event.at_s)
-            case _ if isinstance(message, DistributionMessage):
-                return self.distribution.on_message(event, message)
             case _ if isinstance(message, TrainingMessage):
                 return self.training.on_message(event)
             case _ if isinstance(message, ServiceQuery):
@@ -161,21 +147,16 @@ class NodeMachine:
 
     # ------------------------------------------------------------ models
 
-    def host(self, copied: events.ModelCopied, at_s: float) -> HostedModel:
-        """Hold a version of a model that a release or a move has brought, unless the node has it."""
+    def _host(self, copied: events.ModelCopied, at_s: float) -> HostedModel:
+        """Hold a version of a model that a release has brought, unless the node has it."""
         manifest = copied.manifest
         hosted = self.models.held.get((manifest.model, manifest.version))
         if hosted is None:
-            hosted = HostedModel(copied.key, manifest, manifest.version, copied.file, at_s)
+            hosted = HostedModel(copied.key, manifest, manifest.version, at_s)
             self.models.hold(hosted)
             self.cache.add(hosted)
             self.identity.fixed_fractions[hosted.key] = copied.fixed_fractions
         return hosted
-
-    def use(self, models: Collection[HostedModel]) -> None:
-        """Serve these versions to all who name none."""
-        self.models.use(models)
-        self.distribution.update()
 
     def _drop_unused(self, at_s: float) -> list[Instruction]:
         """A release that is being loaded may count on any version."""
@@ -198,8 +179,6 @@ class NodeMachine:
             self.counters["unexpected"] += 1
             return []
         message = event.message
-        if isinstance(message, messages.Chunk) and peer.offer is not None and peer is not self.peers.above:
-            return [*self.distribution.on_message(event, message)]  # a download goes on with the new edge
         if peer not in self.peers.active:
             return []
         peer.connection.heard(event.at_s)
@@ -217,8 +196,6 @@ class NodeMachine:
             case messages.EpisodeStarted():
                 self.episodes.started(peer.name, message)
                 return [*self.episodes.answer()]
-            case _ if peer is self.peers.above and isinstance(message, DistributionMessage):
-                return [*self.distribution.on_message(event, message)]
             case _ if peer is self.peers.above and isinstance(message, TrainingMessage):
                 return [*self.training.on_message(event)]
             case _:
@@ -266,9 +243,7 @@ class NodeMachine:
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due: for a deadline, a batch that waits for more jobs, a download, training or a ping."""
-        due_s = min(
-            self.pipeline.next_deadline_s, self.scheduler.next_start_at_s, self.distribution.next_tick_at_s, self.training.next_tick_at_s
-        )
+        due_s = min(self.pipeline.next_deadline_s, self.scheduler.next_start_at_s, self.training.next_tick_at_s)
         for peer in self.peers.active:
             due_s = min(due_s, peer.connection.next_tick_at_s)
         return due_s
@@ -279,7 +254,7 @@ class NodeMachine:
         if tick.speeds is not None and tick.speeds != self._own_speeds.speeds:
             self._own_speeds = replace(self._own_speeds, speeds=tick.speeds)
             self.scheduler.assume(tick.speeds.values())
-        out: list[Effect] = [*self.distribution.tick(tick.at_s), *self.training.tick(tick.at_s)]
+        out: list[Effect] = [*self.training.tick(tick.at_s)]
         for peer in self.peers.active:
             out += peer.connection.tick(tick.at_s)
             if not peer.connection.is_reachable:
@@ -288,7 +263,7 @@ class NodeMachine:
                 out += peer.connection.release()
             out += peer.connection.take_notes()
         if tick.memory_bytes:  # once a second
-            out += self._notes.check(self.counters, self.distribution.loaded, tick.at_s)
+            out += self._notes.check(self.counters, tick.at_s)
             out += self.releases.go_on(tick.at_s)
             out += self._drop_unused(tick.at_s)
         return out
@@ -308,7 +283,6 @@ class NodeMachine:
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters["overruns"],
             tenants=self.scheduler.backlogs(),
-            loaded=self.distribution.loaded,
             pace=self.scheduler.pace.least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
@@ -344,7 +318,7 @@ class NodeMachine:
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.telemetry(at_s),
             links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
-            counters={**self.counters, **self.cache.counters(), **self.distribution.counters()},
+            counters={**self.counters, **self.cache.counters()},
             models=self.models.names,
             providers=self._providers,
             stopping=self.is_stopping,
@@ -371,7 +345,6 @@ class NodeMachine:
         if is_reset:
             self.scheduler.reset()
             self.cache.forget()
-            out += self.pipeline.unload()
         return [*out, *self.episodes.begin(client, start, at_s), *self.episodes.answer()], is_reset
 
     def may_stop(self, at_s: float) -> bool:

@@ -1,7 +1,7 @@
 """The way of a task through one node, in the order of the methods below. It is the same on device, edge and cloud.
 
-    accept --> [inspect --> cache] --> [load] --> queue --> compute --+--> Finished       if the exit is in this node's stages
-                                                                      +--> node above --> Finished, or Lost
+    accept --> [inspect --> cache] --> queue --> compute --+--> Finished       if the exit is in this node's stages
+                                                           +--> node above --> Finished, or Lost
     or, at any time, Failed (deadline, overload, peer_lost, bad_input, internal)
 
 The pipeline answers nobody. It returns Finished, Failed or Lost, and the owner of the node acts (server.py, device/machine.py).
@@ -15,17 +15,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.segments import Segment, segments_of
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
-from drlctl.runtime.protocol.events import Computed, Inspected, Instruction, Received, Run, RunBatch, RunMeasure
+from drlctl.runtime.protocol.events import Computed, Inspected, Received, Run, RunBatch, RunMeasure
 from drlctl.runtime.protocol.identity import Identity, other_version_text
-from drlctl.runtime.protocol.loading.downloads import Trouble
-from drlctl.runtime.protocol.loading.segments import Loading, Waiting
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer, Peers
-from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
@@ -42,10 +38,7 @@ class Pipeline:
 
     identity: Identity
     cache: RequestCache
-    loading: Loading | None
-    """None if all models are in memory."""
     scheduler: Scheduler
-    measurements: Measurements
     peers: Peers
     counters: Counter[str]
     tasks: dict[int, Task] = field(default_factory=dict)
@@ -115,52 +108,7 @@ class Pipeline:
         if start == stop and is_encoded(task.payload, decision, manifest):
             refusal = self.scheduler.count_passing(task, at_s)
             return self.refuse(task, refusal) if refusal is not None else self._pass_up(task, decision, stop, task.payload, at_s)
-        if self.loading is not None:
-            segments = segments_of(manifest, decision, self.identity.tier)
-            if not self.loading.ready(segments):
-                task.state = "loading"
-                task.wanted_at_s = at_s
-                trouble = self.loading.wait(task, segments, self.identity.max_waiting)
-                return self.refuse(task, trouble) if trouble is not None else []
-            task.segments = segments
-        return self._queue(task, decision, at_s)
-
-    def load(self, at_s: float) -> list[Effect]:
-        """Load segments for waiting tasks and measurements, and queue those whose segments are in memory."""
-        out: list[Effect] = []
-        while self.loading is not None and self.loading.num_waiting:
-            out += self.loading.step(self._is_waiting, self._segments_in_use)
-            if not (ended := self.loading.take_ended()):
-                break
-            for waiting, segments, trouble in ended:
-                if isinstance(waiting, RunMeasure):
-                    out += self.measurements.go_on(waiting, trouble, at_s)
-                elif trouble is not None:
-                    out += self.refuse(waiting, trouble)
-                else:
-                    assert waiting.decision is not None, "segments are loaded after the decision"
-                    waiting.state = "queued"
-                    waiting.segments = segments
-                    waiting.loaded_at_s = waiting.ready_at_s = at_s
-                    out += self._queue(waiting, waiting.decision, at_s)
-        return out
-
-    def _is_waiting(self, waiting: Waiting) -> bool:
-        if isinstance(waiting, RunMeasure):
-            return waiting.request_id in self.measurements.waiting
-        return self.tasks.get(waiting.request_id) is waiting
-
-    def _segments_in_use(self) -> set[Segment]:
-        needed = {segment for task in self.tasks.values() for segment in task.segments}
-        return needed | self.measurements.segments | self.scheduler.running_segments
-
-    def unload(self) -> list[Instruction]:
-        """Unload the segments that were not in memory at the start of the node and are not in use."""
-        return self.loading.reset(self._segments_in_use()) if self.loading is not None else []
-
-    def _queue(self, task: Task, decision: Decision, at_s: float) -> list[Effect]:
-        """Let the task wait for a worker. The owner calls `start_next` after each event, and the task continues in `on_computed`."""
-        refusal = self.scheduler.offer(task, decision, at_s)
+        refusal = self.scheduler.offer(task, decision, at_s)  # the owner calls `start_next` after each event
         return self.refuse(task, refusal) if refusal is not None else []
 
     def start_next(self, at_s: float) -> list[Effect]:
@@ -204,7 +152,6 @@ class Pipeline:
         task.computed_at_s = event.finished_at_s
         task.codec_s = event.codec_s
         task.batch = event.batch
-        task.segments = ()
         if event.exit is not None:
             self.remove(task)
             return [Finished(task, event.payload, event.exit)]
@@ -281,10 +228,9 @@ class Pipeline:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else math.inf
 
-    def refuse(self, task: Task, why: Refusal | Trouble) -> list[Effect]:
-        """Fail a task that admission control refuses, or whose segments are unavailable."""
-        if isinstance(why, Refusal):
-            self.counters[f"refused_{why.reason}"] += 1
+    def refuse(self, task: Task, why: Refusal) -> list[Effect]:
+        """Fail a task that admission control refuses."""
+        self.counters[f"refused_{why.reason}"] += 1
         return self.fail(task, why.status, f"{self.identity.tier}: {why.message}")
 
     def fail(self, task: Task, status: Status, message: str) -> list[Effect]:

@@ -24,7 +24,6 @@ import psutil
 
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.signals import stopping_on_signals
@@ -35,13 +34,12 @@ from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import edge_trust, equipment_of
-from drlctl.runtime.node.provision import provide
+from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.sockets import NodeSockets
+from drlctl.runtime.node.workers.cache_copier import CacheCopier
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
-from drlctl.runtime.node.workers.model_loader import ModelLoader
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
-from drlctl.runtime.node.workers.service_copier import ServiceCopier
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
@@ -88,7 +86,6 @@ class NodeLoop:
         self._num_stops = 0
         self._next_memory_s = 0.0
         self._links = EmulatedLinks(config)
-        tier = config.topology.machine(config.tier, config.name)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys, config.insecure))
             self._waker = stack.enter_context(closing(Waker()))
@@ -96,43 +93,28 @@ class NodeLoop:
             self.local = stack.enter_context(closing(LocalLink(wake)))
             self._browser = stack.enter_context(closing(Browser(edge_trust(config), wake))) if config.discover else None
             self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
-            above = self._known_edges if config.discover or config.other_edges else config.upstream
-            provision = provide(
-                config,
-                config.tier,
-                tier.model_memory_bytes,
-                context,
-                above,
-                tier.provider_order,
-                config.origin,
-                tier.threads_on(usable_cores()),
-                tier.batching,
-            )
+            provision = Provision(config)
             self._engines = provision.engines
             self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake)))
             equipment = equipment_of(config, provision, fallback, policies, self._releases.first())
             self.machine = build_machine(config, equipment)
-            self._permissions = Permissions(config.tier, {file.sha256 for file in equipment.manifests.values()}, context.keyring)
+            self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
             emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
-            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=provision.in_memory)
+            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload)
             self._meter = stack.enter_context(closing(meter))
             self._meter.measure_all()
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
-            self._model_loader = stack.enter_context(closing(ModelLoader(self._engines, provision.store, wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
-            self._copier = stack.enter_context(closing(ServiceCopier(context, provision, wake)))
+            self._copier = stack.enter_context(closing(CacheCopier(context, wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
             if config.announce and context.keyring is not None:
                 stack.callback(Announcer(self.address, context.keyring.own).close)
             self._stack = stack.pop_all()
-
-    def _known_edges(self) -> list[str]:
-        return [*self._config.above, *filter(edge_trust(self._config), self._browser.addresses if self._browser is not None else ())]
 
     def _connect(self) -> None:
         self._sockets.poller.add(self._waker)
@@ -176,13 +158,11 @@ class NodeLoop:
             for _ in range(len(self.local.inbox)):
                 self._take_local()
             self._take(self._inspector.done)
-            self._take(self._model_loader.done)
-            if self._releases.done:
-                self._take_copied(self._releases.done.popleft())
+            self._take(self._releases.done)
             while self._trainer.done:
                 self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
-            if self._copier.done:
-                self._take_copied(self._copier.done.popleft())
+            if self._copier.done:  # one page at a time, so that requests do not wait
+                self._handle(msgspec.structs.replace(self._copier.done.popleft(), at_s=time.perf_counter()))
             if self._browser is not None and self._browser.addresses is not self._announced:
                 self._announced = self._browser.addresses
                 self._tell_edges()
@@ -230,12 +210,6 @@ class NodeLoop:
         submit, payload = self.local.inbox.popleft()
         at_s = time.perf_counter()
         self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
-
-    def _take_copied(self, copied: events.Copied | events.ReleaseLoaded) -> None:
-        for model in copied.models if isinstance(copied, events.ReleaseLoaded) else (copied,):
-            if isinstance(model, events.ModelCopied):
-                self._permissions.add_manifest(model.file.sha256)
-        self._handle(msgspec.structs.replace(copied, at_s=time.perf_counter()))
 
     def _tick(self) -> None:
         at_s = time.perf_counter()
@@ -285,8 +259,6 @@ class NodeLoop:
                 self._handle(self._inspector.inspect(instruction))
             case events.Inspect():
                 self._inspector.submit(instruction)
-            case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart():
-                self._model_loader.submit(instruction)
             case events.LoadRelease() | events.KeepRelease():
                 self._releases.submit(instruction)
             case events.CancelLoad():
@@ -296,7 +268,7 @@ class NodeLoop:
             case events.Connect():
                 for rejected in self._sockets.connect(instruction):
                     self._handle(rejected)
-            case events.CopyService():
+            case events.CopyCache():
                 self._copier.submit(instruction)
             case events.CutOff(peer=peer):
                 self._sockets.router.cut_off(peer)

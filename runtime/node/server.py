@@ -63,8 +63,6 @@ class ServerMachine:
             if expired := node.pipeline.expire(event.at_s):
                 out += self._act(expired, event.at_s)
             out += self._act(self._on_event(event), event.at_s)
-            if loaded := node.pipeline.load(event.at_s):
-                out += self._act(loaded, event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on

@@ -22,41 +22,6 @@ from drlctl.runtime.newer_data import newer_file_text
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
-# Loading of model segments, for nodes that do not have all models in memory.
-
-
-class VariantLoading(msgspec.Struct, frozen=True, kw_only=True):
-    """Files of one variant, and the time to create sessions from them."""
-
-    graph_bytes: dict[str, int]
-    """Name of a segment ("2-5", "2-5x1"; runtime/artifacts/manifest.py) -> size of its file."""
-    weights_bytes: int = 0
-    """Size of the weights file that segments share; 0 without one."""
-    standalone: tuple[str, ...] = ()
-    """Segments that do not use the weights file."""
-    session_s: float
-    """Fixed time to load any segment."""
-    stage_s: tuple[float, ...]
-    """Additional time per stage."""
-    weights_s: float = 0.0
-    """Additional time for the first segment that uses weights."""
-
-    def load_s(self, start: int, stop: int) -> float:
-        """Seconds to load stages [start, stop) if the weights are in memory."""
-        return self.session_s + sum(self.stage_s[start:stop])
-
-
-class LoadingProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Loading times on the profiling host, with files in its page cache. They also apply to emulated tiers."""
-
-    variants: dict[str, VariantLoading]
-    keep_s: float
-    """Seconds to verify and store a fetched file of any size. `keep_s_per_byte` is the additional time per byte."""
-    keep_s_per_byte: float
-    read_s_per_byte: float
-    """Seconds per byte to read and verify a stored file."""
-
-
 SCHEMA = 1
 Factors = Mapping[str, float]
 """Tier -> factor on the time of its computations.  A tier without one keeps its speed."""
@@ -301,8 +266,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """None: inputs are tensors."""
     job: JobProfile | None = None
     """The training job that runs beside the scenario's requests; None if there is none."""
-    loading: LoadingProfile | None = None
-    """Loading of model segments; None: not measured."""
     kept_awake: bool = False
     """Whether the processors were kept busy during the measurement (runtime/host/keep_awake.py)."""
     host_steal: float | None = None
@@ -414,12 +377,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""
         return self.exit_ends[decision.exit]
-
-    def needed_loading(self) -> LoadingProfile:
-        """The loading times. Raises InvalidProfile if they were not measured."""
-        if self.loading is None:
-            raise InvalidProfile(f"the profile of {self.model!r} has no loading times; measure it again")
-        return self.loading
 
     def exits_taken(self, variant: str, split: str) -> np.ndarray:
         """int64 [num_examples]: the exit of each example with early exits. Raises InvalidProfile if it was not measured."""

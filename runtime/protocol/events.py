@@ -11,12 +11,11 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
-from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
-from drlctl.runtime.messages import Message, NotHereReason, ReleaseRef, Speed
+from drlctl.runtime.messages import Message, ReleaseRef, Speed
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -114,38 +113,6 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True):
     """Why the input cannot be inspected. Its sender caused the error."""
 
 
-class Loaded(msgspec.Struct, frozen=True, kw_only=True):
-    """A Load has succeeded or failed."""
-
-    segment: Segment
-    at_s: float
-    missing: tuple[StoredFile, ...] = ()
-    """Files that are missing or corrupt. Fetch them and load again."""
-    error: str = ""
-    """Why the segment cannot be loaded, for errors that fetching files does not solve."""
-
-
-class FileKept(msgspec.Struct, frozen=True, kw_only=True):
-    """A KeepFile has succeeded or failed."""
-
-    sha256: str
-    at_s: float
-    reason: NotHereReason | None = None
-    """None if the file is verified and stored."""
-    error: str = ""
-
-
-class PartRead(msgspec.Struct, frozen=True, kw_only=True):
-    """A ReadPart is done."""
-
-    part: ReadPart
-    at_s: float
-    data: bytes | None
-    """None if the file is missing."""
-    num_bytes: int = 0
-    """Size of the whole file."""
-
-
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
     """A task for the training thread. Each architecture in runtime/training has its kinds in `tasks.py`."""
 
@@ -191,19 +158,13 @@ class Announced(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyService or a LoadRelease has fetched the files of a model, and loaded it if the node keeps all models in memory."""
+    """A model of a release, which the node has fetched and loaded."""
 
     key: str
     """As in HostedModel."""
     manifest: Manifest
-    file: StoredFile
-    """The file of the manifest."""
-    at_s: float
-    fetched_bytes: int = 0
     fixed_fractions: dict[str, float] = {}
     """By variant, as in Identity."""
-    loaded: tuple[str, ...] = ()
-    """Variants in the memory of the other edge, as in NodeTelemetry."""
 
 
 class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
@@ -220,7 +181,7 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyService has fetched a page of the cache. `last` as in CachePage."""
+    """A CopyCache has fetched a page of the cache. `last` as in CachePage."""
 
     answers: tuple[StoredAnswer, ...]
     last: int
@@ -228,13 +189,13 @@ class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopyEnded(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyService has succeeded or failed."""
+    """A CopyCache has succeeded or failed."""
 
     at_s: float
     error: str = ""
 
 
-Copied = ModelCopied | AnswersCopied | CopyEnded
+Copied = AnswersCopied | CopyEnded
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
@@ -263,9 +224,6 @@ Event = (
     | ComputedBatch
     | MeasuredRun
     | Inspected
-    | Loaded
-    | FileKept
-    | PartRead
     | TrainerDone
     | ReleaseLoaded
     | Undelivered
@@ -364,35 +322,6 @@ class RunMeasure(msgspec.Struct, frozen=True, kw_only=True):
     worker: int = 0
 
 
-class Load(msgspec.Struct, frozen=True, kw_only=True):
-    """Load a segment from files on this host. The files are kept until it is loaded or unloaded."""
-
-    segment: Segment
-
-
-class Unload(msgspec.Struct, frozen=True, kw_only=True):
-    """Free the memory of a segment, or stop loading it."""
-
-    segment: Segment
-
-
-class KeepFile(msgspec.Struct, frozen=True, kw_only=True):
-    """Verify and store a file that arrived from above."""
-
-    sha256: str
-    chunks: tuple[bytes, ...]
-
-
-class ReadPart(msgspec.Struct, frozen=True, kw_only=True):
-    """Read a part of a file for a node below."""
-
-    peer: bytes
-    sha256: str
-    offset: int
-    fetched: bool = False
-    """The file was already fetched for this part, and is not fetched again."""
-
-
 class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Fetch a release from the controller, verify it, and make its models and its policy ready."""
 
@@ -423,13 +352,11 @@ class Connect(msgspec.Struct, frozen=True, kw_only=True):
     addresses: frozenset[bytes]
 
 
-class CopyService(msgspec.Struct, frozen=True, kw_only=True):
-    """Copy models and cached answers from the edge at `source`."""
+class CopyCache(msgspec.Struct, frozen=True, kw_only=True):
+    """Copy cached answers from the edge at `source`. `after` as in CacheQuery."""
 
     source: str
-    with_models: bool
-    after: int | None
-    """As in CacheQuery; None: copy no answers."""
+    after: int
 
 
 class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
@@ -465,16 +392,12 @@ Instruction = (
     | RunBatch
     | RunMeasure
     | Inspect
-    | Load
-    | Unload
-    | KeepFile
-    | ReadPart
     | LoadRelease
     | CancelLoad
     | KeepRelease
     | DropModel
     | Connect
-    | CopyService
+    | CopyCache
     | TrainingTask
     | CutOff
     | Note

@@ -5,15 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import msgspec
+import numpy as np
 
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
-from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, Tier
+from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,13 +55,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
     """The message about a node with another version of a model. `holder`: that node, such as "the edge"."""
-    return (
-        f"{holder} has version {got} of {model}, expected {expected}; copy one folder of the model to all hosts,"
-        " give it to --model-dir or `drlctl models add`, and restart the nodes"
-    )
+    return f"{holder} has version {got} of {model}, expected {expected}; `drlctl status` shows why a node lacks the release"
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class HostedModel:
     """One version of a model on a node. A request keeps it from its arrival to its answer."""
 
@@ -66,10 +66,13 @@ class HostedModel:
     """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with a release."""
     manifest: Manifest
     version: str
-    file: StoredFile | None = None
-    """The file of its manifest, if it was copied to the node."""
     used_at_s: float = -math.inf
     """When a request or a release last needed it."""
+
+    @cached_property
+    def manifest_payload(self) -> Payload:
+        """The manifest as JSON in one uint8 tensor, as clients get it."""
+        return pack([np.frombuffer(msgspec.json.encode(self.manifest), np.uint8)])
 
 
 class HostedModels:

@@ -7,7 +7,6 @@ authenticated the connection. Without keys, the sender is a process of this host
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import curve_key, split_address
@@ -15,10 +14,10 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
     CacheQuery,
-    ChunkQuery,
     Contribution,
     Decided,
     Declined,
+    DevicesQuery,
     Enrolment,
     FitInvite,
     FitQuery,
@@ -36,7 +35,6 @@ from drlctl.runtime.messages import (
     PartTaken,
     PeerState,
     Ping,
-    Redirect,
     Refused,
     ResumeEpisode,
     Revealed,
@@ -64,33 +62,31 @@ MAX_LOGGED = 1000
 """Reasons that are logged. They can contain text of the sender, who could fill the disk."""
 _FROM_CLIENTS = (Join, Enrolment, Score, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
-_COPYING = (OfferQuery, ManifestQuery, ChunkQuery)
 _EPISODES = (StartEpisode, ResumeEpisode)
 _PARTS = (TensorPart, PartTaken)
 _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery, ChunkQuery),
+    "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "controller": (StatusQuery,),
-    "trainer": (*_JOBS, *_PARTS, Measure, StatusQuery, ManifestQuery, ChunkQuery),
+    "trainer": (*_JOBS, *_PARTS, Measure, StatusQuery, ManifestQuery),
     "learner": (StatusQuery,),
-    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, *_COPYING, *_FROM_CLIENTS),
-    "edge": (CacheQuery, *_COPYING),
-    "operator": (TakeOver, Redirect, OfferQuery, StatusQuery),
+    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
+    "edge": (CacheQuery, OfferQuery),
+    "operator": (TakeOver, DevicesQuery, OfferQuery, StatusQuery),
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
-_ALSO_FROM_ABOVE = frozenset((ManifestQuery, ChunkQuery, FitInvite, FitStop, *_PARTS))
+_ALSO_FROM_ABOVE = frozenset((FitInvite, FitStop, *_PARTS))
 """A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
 _OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
 
 
 class Permissions:
-    """The permissions on one node. `manifests`: hashes of the files that clients may fetch; peers may fetch all."""
+    """The permissions on one node."""
 
-    def __init__(self, tier: Tier, manifests: Collection[str], keyring: Keyring | None) -> None:
+    def __init__(self, tier: Tier, keyring: Keyring | None) -> None:
         self._tier = tier
-        self._manifests = set(manifests)
         self._keyring = keyring
         self._logged: set[str] = set()
 
@@ -104,10 +100,6 @@ class Permissions:
             self._logged.add(reason)
             log.warning("refused a message: %s", reason)
         return reason
-
-    def add_manifest(self, sha256: str) -> None:
-        """Let clients fetch the manifest of a further model."""
-        self._manifests.add(sha256)
 
     def check_controller(self, address: str) -> None:
         """Raise InvalidConfig unless clients may let the controller at this address decide their requests."""
@@ -132,8 +124,6 @@ class Permissions:
         if not any(kind in ALLOWED[role] for role in sender.roles):
             needed = " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds) or "another node"
             return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}: see `drlctl keys allow`"
-        if isinstance(message, ChunkQuery) and {"peer", "edge"}.isdisjoint(sender.roles) and message.sha256 not in self._manifests:
-            return f"{sender.name} may not copy the model: that needs the role peer"
         claimed = _claimed_name(message)
         if claimed in {"", sender.name}:
             return ""

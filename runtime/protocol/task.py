@@ -7,18 +7,16 @@ from typing import Literal
 
 import msgspec
 
-from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.cache import Fingerprint, Question
 from drlctl.runtime.messages import Decision, Reused, Span, Status, Tier
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
-State = Literal["ready", "inspecting", "deciding", "loading", "queued", "computing", "above", "overdue"]
+State = Literal["ready", "inspecting", "deciding", "queued", "computing", "above", "overdue"]
 """What a task waits for. `ready`: nothing. `above`: the answer of the node above.
 `overdue`: as `above`, while the device computes the same request too (runtime/node/device/hedging.py)."""
 _WHEREABOUTS: dict[State, str] = {
-    "loading": "while it waited on the {} for its model",
     "computing": "on the {}",
     "above": "while the nodes above the {} computed it",
 }
@@ -60,14 +58,8 @@ class Task:
     reused: Reused = "no"
     reused_at: Tier | None = None
 
-    segments: tuple[Segment, ...] = ()
-    """Segments that must stay in memory for it; empty before loading, after computing, and on nodes with all models in memory."""
-    wanted_at_s: float = 0.0
-    """When it started to wait for segments."""
-    loaded_at_s: float = 0.0
-
     ready_at_s: float = 0.0
-    """When it was ready to be computed here: after its arrival, decision, inspection and loading."""
+    """When it was ready to be computed here: after its arrival, decision and inspection."""
     started_at_s: float = 0.0
     worker: int = 0
     """The worker on which it started."""
@@ -115,14 +107,12 @@ class Task:
             returned_bytes=self.returned_bytes,
             reuse_s=self.reuse_s,
             batch=self.batch,
-            load_s=self.loaded_at_s - self.wanted_at_s if self.loaded_at_s else 0.0,
         )
 
     def begin_again(self, payload: Payload) -> None:
         """Return to this input, and forget the times of the decision that was lost."""
         self.payload = payload
-        self.segments = ()
-        self.wanted_at_s = self.loaded_at_s = self.started_at_s = self.computed_at_s = self.codec_s = self.handed_at_s = 0.0
+        self.started_at_s = self.computed_at_s = self.codec_s = self.handed_at_s = 0.0
         self.rows = 1
         self.batch = 0
 

@@ -8,18 +8,15 @@ import math
 class RetransmissionTimer:
     """The timer for one peer. Each copy of a message doubles the wait, so that copies do not fill a slow link.
 
-    An answer sets the wait to `least_s` plus its round-trip time, multiplied by `num_at_once`, the number of answers that may share the
-    link. If copies were sent, it is unknown which one was answered. The time since the first is then an upper bound, and is not
-    multiplied. Times are those of the caller's clock.
+    An answer sets the wait to `least_s` plus its round-trip time. If copies were sent, it is unknown which one was answered. The time
+    since the first is then an upper bound. Times are those of the caller's clock.
     Source: RFC 6298, 2011, sections 2 and 5, with a constant instead of the variance.
     """
 
-    def __init__(self, least_s: float, wait_s: float = 0.0, num_at_once: int = 1) -> None:
-        """`wait_s`: an earlier wait on the same link."""
+    def __init__(self, least_s: float) -> None:
         self._least_s = least_s
-        self._num_at_once = num_at_once
         self._first_at_s = self._last_at_s = -math.inf
-        self.wait_s = max(least_s, wait_s)
+        self.wait_s = least_s
 
     @property
     def due_at_s(self) -> float:
@@ -37,5 +34,4 @@ class RetransmissionTimer:
 
     def answered(self, at_s: float, dwell_s: float = 0.0) -> None:
         """The answer arrived. The peer needed `dwell_s` of the time itself."""
-        factor = self._num_at_once if self._last_at_s == self._first_at_s else 1
-        self.wait_s = self._least_s + factor * max(0.0, at_s - self._first_at_s - dwell_s)
+        self.wait_s = self._least_s + max(0.0, at_s - self._first_at_s - dwell_s)

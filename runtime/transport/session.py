@@ -15,6 +15,7 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     Decision,
     Failure,
+    ManifestQuery,
     Measure,
     Measured,
     Message,
@@ -171,8 +172,8 @@ class Session:
         """What an edge serves. Raises like `ask`."""
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
-    def ask(self, query: ServiceQuery, kind: type[Answer], timeout_s: float = CONNECT_S) -> tuple[Answer, list[np.ndarray]]:
-        """An edge's answer and its tensors. Raises like `answer`, and MalformedMessage for an answer of another kind."""
+    def ask(self, query: ServiceQuery | ManifestQuery, kind: type[Answer], timeout_s: float = CONNECT_S) -> tuple[Answer, list[np.ndarray]]:
+        """The node's answer and its tensors. Raises like `answer`, and MalformedMessage for an answer of another kind."""
         self.send(query, timeout_s=timeout_s)
         answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
         return self._of_kind(answer, kind), tensors

@@ -12,7 +12,7 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import PRIOR_INDEX, candidate_fields, schema_of, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from tests.envs.profiles import make_profile, make_scenario
 
@@ -36,7 +36,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     cost_model = cost_model or make_cost_model()
     shape = NetworkShape(
         state_size=len(state_fields(cost_model)),
-        candidate_size=len(candidate_fields(cost_model)),
+        candidate_size=len(CANDIDATE_FIELDS),
         hidden_size=HIDDEN_SIZE,
         prior_index=PRIOR_INDEX,
     )

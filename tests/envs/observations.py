@@ -23,7 +23,6 @@ def job_view(job: npt.NDArray[np.floating[Any]], index: int) -> JobView:
 def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at_s: float, device_num_waiting: int = 0) -> Observation:
     """The column `index` as an Observation; the inverse of `RawState.from_observation`."""
     value = dict(zip(RAW_FIELDS, raw.matrix[:, index].tolist(), strict=True))
-    device_loaded, edge_loaded, cloud_loaded = raw.loaded[index] if raw.loaded is not None else ((), (), ())
     return Observation(
         request_id=request_id,
         model=model,
@@ -37,10 +36,9 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
                 num_waiting=device_num_waiting,
                 num_own=int(value["device_num_own"]),
                 age_s=0.0,
-                loaded=device_loaded,
             ),
-            _node(value, "edge", edge_loaded),
-            _node(value, "cloud", cloud_loaded),
+            _node(value, "edge"),
+            _node(value, "cloud"),
         ),
         links=(_link(value, "uplink"), _link(value, "wan")),
         neighbours_load=value["neighbours_load"],
@@ -58,14 +56,13 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
     )
 
 
-def _node(value: dict[str, float], tier: str, loaded: tuple[str, ...]) -> NodeView:
+def _node(value: dict[str, float], tier: str) -> NodeView:
     return NodeView(
         backlog_s=value[f"{tier}_backlog_s"],
         num_waiting=int(value[f"{tier}_num_waiting"]),
         num_own=int(value[f"{tier}_num_own"]),
         age_s=value[f"{tier}_age_s"],
         reachable=value[f"{tier}_reachable"] > 0,
-        loaded=loaded,
     )
 
 

@@ -15,11 +15,9 @@ from drlctl.runtime.profiling.profile import (
     Cores,
     FileProfile,
     LinkProfile,
-    LoadingProfile,
     Machine,
     Overheads,
     Profile,
-    VariantLoading,
     VariantProfile,
 )
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
@@ -36,8 +34,6 @@ LEAKAGE = (1.0, 0.9, 0.8, 0.7, 0.55, 0.5, 0.45, 0.4)
 EXIT_ENDS = (3, 5, 7)
 FP32_ACCURACY = (0.86, 0.93, 0.97)
 INT8_ACCURACY = (0.85, 0.92, 0.96)
-GRAPH_BYTES, WEIGHTS_BYTES = 20_000, 150_000
-"""Size of the fp32 files in `with_loading`."""
 TECHNIQUES = Techniques(codecs=("identity", "int8+zstd", "identity+lz4"), early_exit=True)
 """Techniques that `make_rich_profile` covers."""
 _SPEED = {"device": 1.0, "edge": 6.0, "cloud": 20.0}
@@ -151,28 +147,6 @@ def with_cores(profile: Profile, cores: Cores) -> Profile:
 def unemulated(scenario: Scenario) -> Scenario:
     """The scenario with tiers that are as in the profile."""
     return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, **dict.fromkeys(_SPEED, TierConfig())))
-
-
-def with_loading(profile: Profile) -> Profile:
-    """The profile with loading times: 40 ms for an fp32 variant's weights, 10 ms for a session, and 5 ms for each of its stages.
-
-    int8 has a quarter of the bytes and takes half the time.  Storing a file takes 2 ms, and reading takes no time.
-    """
-    bodies = [f"{start}-{stop}" for stop in range(1, profile.num_stages) for start in range(stop)]
-    heads = [f"{start}-{end}x{exit}" for exit, end in enumerate(profile.exit_ends) for start in range(end + 1)]
-
-    def files(share: float, seconds: float) -> VariantLoading:
-        return VariantLoading(
-            graph_bytes=dict.fromkeys([*bodies, *heads], int(GRAPH_BYTES * share)),
-            weights_bytes=int(WEIGHTS_BYTES * share),
-            session_s=0.010 * seconds,
-            stage_s=(0.005 * seconds,) * profile.num_stages,
-            weights_s=0.040 * seconds,
-        )
-
-    variants = {"fp32": files(1.0, 1.0), "int8": files(0.25, 0.5)}
-    loading = LoadingProfile(variants=variants, keep_s=0.002, keep_s_per_byte=0.0, read_s_per_byte=0.0)
-    return msgspec.structs.replace(profile, loading=loading)
 
 
 def _codec(info: VariantProfile, factor: float, device_s: float, rng: np.random.Generator | None) -> CodecProfile:

@@ -139,11 +139,14 @@ def test_more_edges_need_no_other_profile() -> None:
     assert calibration_scenario(scenario).topology == Topology()
 
 
-def test_loading_on_demand_needs_no_other_profile() -> None:
-    """Scenarios with and without on-demand loading can use the same profile."""
-    scenario = Scenario(name="any", topology=Topology(distribute=True, edge=TierConfig(model_memory_bytes=1)))
-    assert scenario.topology_digest() == Scenario(name="any").topology_digest()
-    assert calibration_scenario(scenario).topology == Topology()
+def test_retired_keys_are_read_only_with_their_feature_off(tmp_path: Path) -> None:
+    """The scenarios in older run folders have them."""
+    path = tmp_path / "scenario.toml"
+    path.write_text('name = "old"\n[topology]\ndistribute = false\n[topology.neighbour]\nemulated = false\ndelay_s = 0.0\n')
+    assert load_scenario(path).topology == Topology()
+    for setting in ("distribute=true", "neighbour.delay_s=0.1", "edge.handover.margin_s=1", "edge.model_memory_bytes=1"):
+        with pytest.raises(InvalidConfig, match="unknown field"):
+            load_scenario(path, settings=[f"topology.{setting}"])
 
 
 def test_a_scenario_says_how_its_inputs_repeat() -> None:

@@ -125,7 +125,7 @@ def device_of(
     **options: Any,
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
-    of_node = {name: options.pop(name) for name in ("cache", "model_memory") if name in options}
+    of_node = {name: options.pop(name) for name in ("cache",) if name in options}
     release = options.pop("release", None) or HeldRelease(None, models.in_use, options.pop("policy", None))
     node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
@@ -251,3 +251,8 @@ def sent(instructions: list[Instruction], target: Source) -> list[Message]:
 
 def runs(instructions: list[Instruction]) -> list[Run]:
     return [item for item in instructions if isinstance(item, Run)]
+
+
+def release_move(node: NodeMachine, target: str | None) -> None:
+    """Let an edge's release say that its service is at `target`. The edge acts at its next report."""
+    node.releases.present = HeldRelease(None, node.models.in_use, None, target)

@@ -59,7 +59,6 @@ class FileServer:
         query = job.query
         part = self._store.read_part(query.sha256, query.offset, CHUNK_BYTES)
         if part is None:
-            text = "the file is missing or damaged on the controller; `drlctl release` copies it again"
-            return FileAnswer(job.connection, NotHere(name=query.sha256, reason="unknown", message=text), [])
+            return FileAnswer(job.connection, NotHere(sha256=query.sha256), [])
         chunk = Chunk(sha256=query.sha256, offset=query.offset, num_bytes=part.num_bytes)
         return FileAnswer(job.connection, chunk, [np.frombuffer(part.data, np.uint8)])

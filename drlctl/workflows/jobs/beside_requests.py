@@ -23,7 +23,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
-from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import build_version, ensure_model, ensure_models
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.progress import Progress
@@ -37,13 +36,6 @@ MODEL_NAME = "model"
 """Of the folder in the run with the last version that was released."""
 PAUSE_S = 5.0
 """Pause after each look at the job's weights, so that fast rounds do not keep a core busy with builds."""
-
-
-def obstacle_to_releases(scenario: Scenario) -> str:
-    """The setting with which nodes cannot take their models from releases; empty for none."""
-    if any(scenario.topology.tier(tier).model_memory_bytes is not None for tier in TIERS):
-        return "model_memory_bytes"
-    return "topology.distribute" if scenario.topology.distribute else ""
 
 
 @contextlib.contextmanager

@@ -30,7 +30,6 @@ from drlctl.runtime.profiling.inspection import (
     measure_payload_lookup_s,
     measure_thumbnail_s,
 )
-from drlctl.runtime.profiling.loading import measure_loading
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import Progress
@@ -163,7 +162,7 @@ def _with_machines(profile: Profile, topology: Topology, full_reference_s: float
 
 
 def with_inspections(profile: Profile, scenario: Scenario) -> Profile:
-    """The profile with times from this host: of loading, and, converted to its machines' speeds, of caches and filter."""
+    """The profile with the times of caches and filter on this host, converted to its machines' speeds."""
     model_dir = ensure_model(scenario.model)
     topology = scenario.topology
     manifest = load_manifest(model_dir)
@@ -174,7 +173,6 @@ def with_inspections(profile: Profile, scenario: Scenario) -> Profile:
     edge_lookup_s, edge_lookup_s_per_byte = measure_payload_lookup_s(edge_slowdown)
     return msgspec.structs.replace(
         profile,
-        loading=measure_loading(model_dir),
         lookup_s=measure_lookup_s(inputs, slowdown),
         thumbnail_s=measure_thumbnail_s(inputs, (topology.device.filter or FilterConfig()).side, slowdown, file_for),
         edge_lookup_s=edge_lookup_s,

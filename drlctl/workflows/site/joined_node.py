@@ -52,8 +52,6 @@ SETTINGS = (
     *ALLOWANCE_KEYS,
 )
 """The beginnings of the keys that a site may set.  None of them names a file or a network."""
-NOT_IN_A_SITE = tuple(f"topology.{tier}.{key}" for tier in TIERS for key in ("model_memory_bytes",))
-"""Keys among them with which the nodes of a site would not start."""
 
 
 def scenario_of(settings: Sequence[str]) -> Scenario:
@@ -61,7 +59,7 @@ def scenario_of(settings: Sequence[str]) -> Scenario:
     for setting in settings:
         if not setting.startswith(SETTINGS):
             raise InvalidConfig(f"a site's settings begin with {', '.join(SETTINGS)}; got {setting[:100]!r}")
-        if setting.startswith(NOT_IN_A_SITE) or (setting.startswith(ALLOWANCE_KEYS) and CODEC_SUFFIX in setting):
+        if setting.startswith(ALLOWANCE_KEYS) and CODEC_SUFFIX in setting:
             raise InvalidConfig(f"a site cannot have {setting[:100]!r}; that needs nodes that you start with `drlctl node`")
     return load_scenario("local", settings=settings)
 

@@ -2,6 +2,6 @@
 
     state machine --instruction--> simulated node --event after the profiled time--> state machine
 
-So queues, tenants, batches, caches, loading and telemetry are the same code as on live nodes.  Only the results of
+So queues, tenants, batches, caches and telemetry are the same code as on live nodes.  Only the results of
 instructions are simulated.  Durations and answers come from the profile, and link delays from the emulation of live nodes.
 """

@@ -40,7 +40,6 @@ class SimulationConstants:
         spec = spec_of(self.examples.images[0]) if self.examples is not None else None
         manifests = tier_manifests(profile, split, spec)
         self.manifests: dict[Tier, TierManifest] = manifests
-        self.loading = profile.needed_loading() if any(map(scenario.topology.loads_late, TIERS)) else None
         self.payloads = SimulatedPayloads(profile, manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
         self.cores = {tier: profile.cores(scenario.topology, tier) for tier in TIERS}

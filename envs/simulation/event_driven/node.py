@@ -9,7 +9,6 @@ import numpy as np
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import Pictures, SimulatedInspector
-from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoader
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message
@@ -69,8 +68,6 @@ class SimulatedNode(VirtualNode):
         """Target and peer of a Send -> the node that receives it, and the source and peer that it sees."""
         self.client: Callable[[Send], None] | None = None
         """Receives a device's messages to its client and controller."""
-        self.model_loader: SimulatedModelLoader | None = None
-        """Executes jobs on model files; None if all models stay in memory."""
         self.interrupt: Callable[[float], None] | None = None
         """Called at the start of each run with the time of its end, to pause a training job."""
         self._worker = worker
@@ -103,8 +100,6 @@ class SimulatedNode(VirtualNode):
                 self._compute(self._worker.compute_batch(instruction, now_s))
             case events.Inspect():
                 self._later(self._inspector.inspect(instruction, self._pictures, now_s))
-            case events.Load() | events.Unload() | events.KeepFile() | events.ReadPart() if self.model_loader is not None:
-                self.model_loader.perform(instruction)
             case events.RestartLinks():
                 self.links.restart(instruction)
             case events.Connect():

@@ -5,13 +5,11 @@ from __future__ import annotations
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import Pictures
-from drlctl.envs.simulation.event_driven.model_loader import SimulatedModelLoader
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
@@ -25,10 +23,7 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
         tier = config.tier
         machine = build_machine(config, _equipment(constants, tier))
         links = EmulatedLinks(config, overheads_s, upward)
-        node = nodes[config.name] = SimulatedNode(clock, machine, links, constants.worker_of(config), constants.inspectors[tier], pictures)
-        if constants.loading is not None:
-            has_files = not config.topology.fetches(tier)
-            node.model_loader = SimulatedModelLoader(clock, constants.loading, constants.manifests[tier], has_files, node.handle)
+        nodes[config.name] = SimulatedNode(clock, machine, links, constants.worker_of(config), constants.inspectors[tier], pictures)
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
@@ -39,11 +34,9 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
 
 def _equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
     profile = constants.profile
-    topology = constants.topology
     manifests = [constants.manifests[tier]]
     return Equipment(
         models=HostedModels(manifests, {profile.model: profile.model_version}),
-        model_memory=ModelMemory(manifests, topology.tier(tier).model_memory_bytes) if topology.loads_late(tier) else None,
         fixed_fractions=constants.fixed_fractions[tier],
         host_cores=constants.cores[tier].number,
         is_profiled=True,

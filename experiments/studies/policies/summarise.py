@@ -97,7 +97,7 @@ def summarise(
 def latency_parts(breakdown: Breakdown) -> dict[str, float]:
     """The parts of a breakdown by name, like `client` and `queue edge`, seconds."""
     parts = {name: getattr(breakdown, f"{name}_s") for name in ("client", "preprocess", "decision", "postprocess")}
-    for name in ("reuse", "load", "queue", "compute", "codec", "serialise", "transfer"):
+    for name in ("reuse", "queue", "compute", "codec", "serialise", "transfer"):
         places = ("uplink", "wan") if name == "transfer" else TIERS
         parts |= {f"{name} {place}": seconds for place, seconds in zip(places, getattr(breakdown, f"{name}_s"), strict=True)}
     return parts

@@ -22,6 +22,7 @@ import msgspec
 
 from drlctl.runtime import messages
 from drlctl.runtime.energy.radio import Radio
+from drlctl.runtime.errors import unknown_name
 from drlctl.runtime.messages import JobView, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
 from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
@@ -102,8 +103,6 @@ class DeviceMachine:
             out += self._act(self._on_event(event), event.at_s)
             while (overdue := self.hedging.take_overdue(event.at_s)) is not None:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
-            if loaded := node.pipeline.load(event.at_s):
-                out += self._act(loaded, event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
@@ -134,6 +133,14 @@ class DeviceMachine:
                 return self._choose_edge(event)
         return self.node.handle(event)
 
+    def _answer_manifest_query(self, peer: bytes, query: messages.ManifestQuery) -> Send:
+        """Send the manifest of the version that the client's next request should use."""
+        hosted = self.decider.policies.next_model(query.model)
+        if hosted is None:
+            text = unknown_name("model", query.model, self.node.models.names)
+            return Send(target="down", peer=peer, message=messages.Refused(request_id=query.request_id, message=text))
+        return Send(target="down", peer=peer, message=messages.ManifestFound(request_id=query.request_id), payload=hosted.manifest_payload)
+
     def _on_message(self, event: Received) -> Effects:
         match event.source, event.message:
             case "up", messages.Offer():
@@ -146,9 +153,8 @@ class DeviceMachine:
                 return self.decider.on_answer(event, answer)
             case "controller", messages.Rollout() as rollout:
                 return self.decider.on_rollout(event, rollout)
-            case "down", messages.ManifestQuery(model=model) if (hosted := self.decider.policies.next_model(model)) and hosted.file:
-                found = messages.ManifestFound(model=model, sha256=hosted.file.sha256, num_bytes=hosted.file.num_bytes)
-                return [self.node.down.control(event.peer, found)]
+            case "down", messages.ManifestQuery() as query:
+                return [self._answer_manifest_query(event.peer, query)]
             case "down", StartEpisode() as start:
                 return self._on_start_episode(event, start)
             case "down", messages.StatusQuery(request_id=request_id):

@@ -193,13 +193,12 @@ def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> 
         transfer_s=(marks["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
         postprocess_s=marks["postprocess"],
         reuse_s=(task.reuse_s, edge.reuse_s, cloud.reuse_s),
-        load_s=(marks["load"], edge.load_s, cloud.load_s),
     )
 
 
 def _rest_s(span: Span) -> float:
     """The part of a node's dwell outside all other parts: handling messages."""
-    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s + span.load_s
+    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s
     return span.dwell_s - known_s
 
 
@@ -211,16 +210,14 @@ def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
         ("preprocess", request.asked_at_s),
         ("decision", request.decided_at_s and min(request.decided_at_s + request.deciding_s, at_s)),
     ]
-    if task.wanted_at_s:
-        instants.append(("load", task.loaded_at_s))
     if task.started_at_s:
         instants += [("queue", task.started_at_s), ("compute", task.computed_at_s)]
-    elif task.state not in ("loading", "above", "overdue"):
+    elif task.state not in ("above", "overdue"):
         instants.append(("queue", 0.0))  # it ended while it waited
     if task.handed_at_s:
         instants += [("serialise", task.handed_at_s), ("upstream", task.answered_at_s)]
     instants.append(("postprocess", at_s))
-    marks = dict.fromkeys(("reuse", "preprocess", "decision", "load", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
+    marks = dict.fromkeys(("reuse", "preprocess", "decision", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
     previous_s = task.arrived_at_s
     for name, instant_s in instants:
         end_s = max(previous_s, instant_s) if instant_s else at_s  # without an instant, the request ended within this part

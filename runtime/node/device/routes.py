@@ -193,7 +193,7 @@ def cloud_time_factor(manifest: Manifest) -> float:
 def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:
     """The view of a node that has sent this report."""
     return NodeView(
-        backlog_s=node.backlog_s, num_waiting=node.num_waiting, num_own=num_own, age_s=node.age_s, loaded=node.loaded,
+        backlog_s=node.backlog_s, num_waiting=node.num_waiting, num_own=num_own, age_s=node.age_s,
         time_factor=time_factor, cores=cores,
     )  # fmt: skip
 

@@ -162,10 +162,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 raise InvalidRelease("this process has no policies: start the device with `drlctl node`")
             files = [fetch_small(session, file, self._store) for file in release.bundle.files]
             policy = self._policies.load(files, manifests or self._own_models, ref.max_drift, is_trusted=is_trusted)
-        prepared = [
-            self._provision.prepare(session, manifest, model.manifest, f"{model.model}@{model.version}")
-            for manifest, model in zip(manifests, models, strict=True)
-        ]
+        prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring

@@ -47,7 +47,7 @@ class _Measurement(NamedTuple):
 class SpeedMeter:
     """The speeds for the models in `engines`, which may change.  Compute threads call `add`, and the poll loop the other methods.
 
-    `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node that loads models on demand, so that only requests tell.
+    `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node without loaded models, so that only requests tell.
     """
 
     def __init__(

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import Failure, Measure, Measured, Status, client_of, local_id, request_id_of
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Instruction, MeasuredRun, RunMeasure, Send
 from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.loading.downloads import Trouble
-from drlctl.runtime.protocol.loading.segments import Loading
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.queue.scheduler import Scheduler, segment_of
+from drlctl.runtime.protocol.queue.scheduler import Scheduler
 
 MAX_MEASUREMENTS = 3
 """Most unfinished measurements. A request may wait for a part of each."""
@@ -25,16 +21,12 @@ MEASURING_S = 0.02
 class Measurements:
     """The measurements that are not finished, and the clients that requested them."""
 
-    def __init__(
-        self, models: HostedModels, scheduler: Scheduler, downstream: Downstream, identity: Identity, loading: Loading | None = None
-    ) -> None:
+    def __init__(self, models: HostedModels, scheduler: Scheduler, downstream: Downstream, identity: Identity) -> None:
         self._models = models
         self._scheduler = scheduler
         self._down = downstream
         self._tier = identity.tier
         self._slowdown = identity.slowdown
-        self._max_waiting = identity.max_waiting
-        self._loading = loading
         self._asked_by: dict[int, bytes] = {}
         self._reference: dict[int, float] = {}
         """Reference seconds of one repetition."""
@@ -42,7 +34,7 @@ class Measurements:
         self._measured: dict[int, list[MeasuredRun]] = {}
 
     def ask(self, client: KnownClient, measure: Measure, at_s: float) -> list[Instruction]:
-        """Queue a client's measurement once its segment is in memory; refuse it if that is impossible."""
+        """Queue a client's measurement; refuse it if that is impossible."""
         request_id = local_id(client.number, measure.request_id)
         if request_id in self._asked_by:
             return []  # a repeated request
@@ -65,18 +57,11 @@ class Measurements:
         )
         self._asked_by[job.request_id] = client.peer
         self._reference[job.request_id] = reference_s
-        segments = (segment_of(job),)
-        if self._loading is None or self._loading.ready(segments):
-            return self.go_on(job, None, at_s)
-        trouble = self._loading.wait(job, segments, self._max_waiting)
-        return self.go_on(job, trouble, at_s) if trouble is not None else []
+        return self._queue(job, at_s)
 
-    def go_on(self, job: RunMeasure, trouble: Trouble | None, at_s: float) -> list[Instruction]:
-        """Queue a measurement whose segment is in memory; refuse it if the segment is unavailable."""
-        refusal: Trouble | Refusal | None = trouble
-        if trouble is None:
-            self._queued[job.request_id] = job
-            refusal = self._scheduler.offer_measurement(job, self._expected_s(job), at_s)
+    def _queue(self, job: RunMeasure, at_s: float) -> list[Instruction]:
+        self._queued[job.request_id] = job
+        refusal = self._scheduler.offer_measurement(job, self._expected_s(job), at_s)
         if refusal is None:
             return []
         return [self._refuse(self._ended(job.request_id), job.request_id, refusal.status, refusal.message)]
@@ -87,7 +72,7 @@ class Measurements:
         parts = [*self._measured.pop(event.request_id, ()), event]
         if job is not None and not event.error and len(event.host_s) < job.repeats:
             self._measured[job.request_id] = parts
-            return self.go_on(msgspec.structs.replace(job, repeats=job.repeats - len(event.host_s)), None, event.at_s)
+            return self._queue(msgspec.structs.replace(job, repeats=job.repeats - len(event.host_s)), event.at_s)
         peer = self._ended(event.request_id)
         if event.error:
             return [self._refuse(peer, event.request_id, "internal", event.error)]
@@ -96,11 +81,6 @@ class Measurements:
             request_id=request_id_of(event.request_id), tier_s=tuple(tier_s), host_s=tuple(host_s), num_threads=event.num_threads
         )
         return [Send(target="down", peer=peer, message=answer)]
-
-    @property
-    def segments(self) -> set[Segment]:
-        """Segments that must stay in memory for queued measurements."""
-        return set(map(segment_of, self._queued.values()))
 
     def refuse_waiting(self, client: int, message: str) -> list[Instruction]:
         """Refuse the client's measurements that do not run yet. Running ones are finished and answered."""

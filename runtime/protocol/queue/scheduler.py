@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -25,15 +24,6 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.routes import least_answer_s
 
 
-class _Started(NamedTuple):
-    """A job that a worker computes."""
-
-    first: Run | RunMeasure
-    """The job, or the first row of its batch."""
-    segments: tuple[Segment, ...]
-    """Those that must stay in memory for it."""
-
-
 class Scheduler:
     """Turns decisions into jobs, and selects the job that starts next."""
 
@@ -42,7 +32,7 @@ class Scheduler:
         self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
-        self._started: dict[int, _Started] = {}
+        self._started: dict[int, Run | RunMeasure] = {}
         """By worker."""
         self._sizes = PayloadSizes()
         self._alone_s: dict[Segment, float] = {}
@@ -111,7 +101,7 @@ class Scheduler:
             if not jobs:
                 return None, dropped
             if isinstance(jobs[0], RunMeasure):
-                self._started[worker] = _Started(jobs[0], (segment_of(jobs[0]),))
+                self._started[worker] = jobs[0]
                 return msgspec.structs.replace(jobs[0], worker=worker), dropped
             rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
             if not rows:  # their requests have ended
@@ -119,13 +109,13 @@ class Scheduler:
                 continue
             if self._identity.cores > 1 and (self._started or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
-            self._started[worker] = _Started(rows[0], tasks[rows[0].request_id].segments)  # all rows of a batch have the same segment
+            self._started[worker] = rows[0]
             return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
 
     def finished(self, worker: int, at_s: float) -> None:
         """The worker's job is done. The time of encoding alone has no expected duration, and tells nothing about the pace."""
         started = self._started.pop(worker, None)
-        if started is not None and isinstance(started.first, Run) and started.first.start < started.first.stop:
+        if isinstance(started, Run) and started.start < started.stop:
             started_at_s, expected_s = self._queue.running[worker]
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished(worker)
@@ -135,14 +125,9 @@ class Scheduler:
         if speeds and not self._identity.has_fixed_times:
             self.pace.assume(statistics.geometric_mean(speed.slowdown for speed in speeds))
 
-    @property
-    def running_segments(self) -> set[Segment]:
-        """Segments that the workers are using, on nodes that load and unload models."""
-        return {segment for started in self._started.values() for segment in started.segments}
-
     def is_measuring(self, request_id: int) -> bool:
         """Whether the measurement with this id runs."""
-        return any(isinstance(job, RunMeasure) and job.request_id == request_id for job, _ in self._started.values())
+        return any(isinstance(job, RunMeasure) and job.request_id == request_id for job in self._started.values())
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""
@@ -241,11 +226,6 @@ class Scheduler:
 
     def _batch_of(self, rows: tuple[Run, ...]) -> RunBatch:
         return RunBatch(rows=rows, fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant])
-
-
-def segment_of(job: RunMeasure) -> Segment:
-    """The segment that a measurement runs."""
-    return Segment(model=job.model, variant=job.variant, start=job.start, stop=job.stop, exit=job.exit)
 
 
 def _wanted(job: Run, tasks: Mapping[int, Task]) -> bool:

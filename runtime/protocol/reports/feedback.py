@@ -60,7 +60,7 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
     """The short form of an outcome."""
     parts = outcome.breakdown
     latency_s, deadline_s, energy_joules = _amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules))
-    is_special = outcome.reused != "no" or max(outcome.batch) > 1 or any(parts.load_s)
+    is_special = outcome.reused != "no" or max(outcome.batch) > 1
     return Ended(
         request_id=request_id,
         status=outcome.status,
@@ -69,7 +69,7 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
         exit=outcome.exit,
         latency_s=latency_s,
         deadline_s=deadline_s,
-        queue_s=_amounts(map(sum, zip(parts.queue_s, parts.load_s, strict=True))),
+        queue_s=_amounts(parts.queue_s),
         busy_s=_amounts(map(sum, zip(parts.compute_s, parts.codec_s, strict=True))),
         transfer_s=_amounts(parts.transfer_s),
         energy_joules=energy_joules,

@@ -32,15 +32,14 @@ class StateNotes:
         self._decisions: dict[str, int] = {}
         self._failures: dict[str, int] = {}
         self._failures_at_s = 0.0
-        self._loaded: frozenset[str] = frozenset()
         self._falls_back = False
         self._has_noted_limit = False
         self._num_refused = self._num_again = 0
         self._refused_at_s: float | None = None
         """When a request was last refused because of overload; None without an overload."""
 
-    def check(self, counters: Mapping[str, int], loaded: tuple[str, ...], at_s: float) -> list[Note]:
-        """What has changed since the last call. `loaded` as in NodeTelemetry."""
+    def check(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
+        """What has changed since the last call."""
         notes = [*self._check_overload(counters, at_s), *self._check_failures(counters, at_s), *self._check_fallback(counters)]
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
             notes.append(Note(text="requests of a lost node were decided again", details={"requests": num_again - self._num_again}))
@@ -48,10 +47,6 @@ class StateNotes:
         if counters.get("over_max_similarity") and not self._has_noted_limit:
             notes.append(Note(text="decisions that exceed max_similarity are not carried out", level="warning"))
             self._has_noted_limit = True
-        if (now := frozenset(loaded)) != self._loaded:
-            details = {"loaded": ",".join(sorted(now - self._loaded)), "evicted": ",".join(sorted(self._loaded - now))}
-            notes.append(Note(text="other models are in memory", details={name: text for name, text in details.items() if text}))
-            self._loaded = now
         return notes
 
     def _check_overload(self, counters: Mapping[str, int], at_s: float) -> list[Note]:

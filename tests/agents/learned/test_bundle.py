@@ -21,6 +21,7 @@ from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Overheads
 from tests.agents.bundles import cost_models, make_bundle
+from tests.envs.features.test_job import TRAITS
 
 
 @pytest.fixture
@@ -120,12 +121,12 @@ def test_invalid_cost_models_are_refused(path: Path, field: str) -> None:
 
 
 def test_other_features_are_refused() -> None:
-    """A bundle trained without model loading is refused for a cost model with loading times."""
+    """A bundle trained without a training job is refused for a cost model with one."""
     every, _ = cost_models()
     bundle = make_bundle()
     bundle.check_features(every)
     with pytest.raises(InvalidBundle, match="trained on features"):
-        bundle.check_features(msgspec.structs.replace(every, load_s=((0.05, 0.05, 0.05),) * every.num_decisions))
+        bundle.check_features(msgspec.structs.replace(every, job=TRAITS))
 
 
 def test_differences_to_the_training_scenario_are_listed() -> None:
@@ -296,3 +297,24 @@ def test_a_bundle_with_a_digest_of_its_features_is_loaded(path: Path) -> None:
     _reseal(path, feature_schema="9da0a073928c166b")
     bundle = load_bundle(path)
     bundle.check_features(bundle.manifest.cost_model)
+
+
+def test_a_bundle_with_the_feature_of_loading_times_is_loaded_without_it(tmp_path: Path) -> None:
+    """That feature is 0 for a model in memory, so its weights have no effect."""
+    plain = make_bundle()
+    wider = np.pad(plain.arrays["candidate_weight"], ((0, 0), (0, 1)), constant_values=7)
+    network = msgspec.structs.replace(plain.manifest.network, candidate_size=wider.shape[1])
+    manifest = msgspec.structs.replace(plain.manifest, network=network, feature_schema="1+loading")
+    old = save_bundle(
+        msgspec.structs.replace(plain, manifest=manifest, arrays=plain.arrays | {"candidate_weight": wider}), tmp_path / "old"
+    )
+    written = msgspec.to_builtins(old.manifest, order="deterministic") | {"digest": ""}
+    written["cost_model"]["load_s"] = [[0.05, 0.05, 0.0]] * manifest.cost_model.num_decisions
+    written["digest"] = hashlib.sha256(msgspec.json.encode(written)).hexdigest()
+    (tmp_path / "old" / "manifest.json").write_bytes(msgspec.json.encode(written))
+
+    loaded = load_bundle(tmp_path / "old")
+    loaded.check_decides(plain.manifest.cost_model)
+    np.testing.assert_equal(loaded.arrays, plain.arrays)
+    save_bundle(loaded, tmp_path / "again")
+    assert load_bundle(tmp_path / "again").manifest.network == plain.manifest.network

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.errors import InvalidConfig, InvalidProfile
+from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import write_json
-from drlctl.runtime.node.config import ModelSources, NodeConfig
-from drlctl.runtime.node.provision import first_model
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.node import serve
 from tests.drlctl.bundles import make_cost_model
@@ -29,11 +28,3 @@ def test_a_cost_model_of_another_model_is_refused(cost_model: Path, digits_model
     config = NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),), cost_model=str(cost_model))
     with pytest.raises(InvalidProfile, match=r"'other'.*'digits-cnn'"):
         serve(config)
-
-
-def test_the_first_model_is_that_of_the_first_folder(digits_model: Path) -> None:
-    """The first model is that of the first folder, or else the first one to fetch."""
-    assert first_model(ModelSources(model_dirs=(str(digits_model),), models=("fetched",))) == "digits-cnn"
-    assert first_model(ModelSources(models=("fetched", "another"))) == "fetched"
-    with pytest.raises(InvalidConfig, match="at least one model"):
-        first_model(ModelSources())

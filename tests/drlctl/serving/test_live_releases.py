@@ -20,14 +20,14 @@ from drlctl.runtime.artifacts.release import Release, ReleasedMove, is_signed_by
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
-from drlctl.runtime.messages import Redirect, Redirected, ReleaseRef, RolloutView
+from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.node.provision import provide
+from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
@@ -183,9 +183,7 @@ def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_agai
 
         def error(**own: object) -> str:
             config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store), **own)
-            with contextlib.closing(
-                ReleaseLoader(config, context, provide(config, "edge", None, context, ""), None, lambda: None)
-            ) as loader:
+            with contextlib.closing(ReleaseLoader(config, context, Provision(config), None, lambda: None)) as loader:
                 loader.submit(job)
                 until(lambda: bool(loader.done), 30.0)
                 return loader.done[0].error
@@ -216,7 +214,7 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
         with joined(site, "edge", controller.address, name="hall") as hall:
             device = stack.enter_context(joined(site, "device", controller.address, hall.address, other_edges=(yard.address,)))
             with Session(context, hall.address) as session:
-                until(lambda: session.ask(Redirect(request_id=1, target=None), Redirected)[0].num_devices == 1, 30.0)
+                until(lambda: session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1, 30.0)
             monkeypatch.setattr(moving, "edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
             moved = moving.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
             assert (moved.fetched_bytes, moved.num_moved, moved.num_staying) == (0, 1, 0)
@@ -271,7 +269,7 @@ def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site:
     for _ in range(NUM_KEPT + 1):
         publish(site, [new.folder], new.bundle)
     assert folder.numbers() == list(range(3, NUM_KEPT + 3))
-    assert not folder.store.has(stored_files(load_manifest(old.folder))[0].sha256)
+    assert not folder.store.read(stored_files(load_manifest(old.folder))[0].sha256)
     folder.check_files(folder.read(3))
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.workload import WorkloadConfig
@@ -19,17 +18,8 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.system.cluster import in_scenario, published_system
 from tests.runtime.node.test_process import serving
 
-FETCHING = NodeConfig(name="edge", tier="edge", models=("digits-cnn",), upstream="tcp://cloud:7000")
+FETCHING = NodeConfig(name="edge", tier="edge", model_dirs=("/m",), upstream="tcp://cloud:7000")
 PRIVATE = Scenario(name="private", workload=WorkloadConfig(max_similarity=0.0), fit=FitJob(data=DataSpec(private=True)))
-
-
-def test_models_to_fetch_need_no_folder() -> None:
-    """Models can be given as folders, as names to fetch, or both."""
-    scenario = load_scenario("calm")
-    fetching = in_scenario(FETCHING, scenario)
-    assert (fetching.model_dirs, fetching.models) == ((), ("digits-cnn",))
-    both = in_scenario(replace(FETCHING, model_dirs=("/m",), preload=True), scenario)
-    assert (both.model_dirs, both.models, both.preload) == (("/m",), ("digits-cnn",), True)
 
 
 def test_named_providers_replace_those_of_the_scenario() -> None:

@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner, Result
+from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
+from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
 from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
@@ -27,8 +28,10 @@ from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
 from drlctl.runtime.topology import TierConfig, Topology, without_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.system.move import Moved, move
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import serving
+from tests.runtime.protocol_helpers import release_move
 
 MODEL, DEADLINE_S = "digits-cnn", 30.0
 ON_EDGE = Decision(model=MODEL, variant="fp32", cuts=(0, 7), exit=2)
@@ -52,10 +55,10 @@ class Site:
     def allow(self, host: str, name: str, role: Role) -> None:
         allow(self._folder / host, name, Keyring(self._folder / name).own.public, (role,))
 
-    def start(self, name: str, *folders: Path, preload: bool = False, **more: Any) -> NodeLoop:
+    def start(self, name: str, *folders: Path, **more: Any) -> NodeLoop:
         own, tier = self._folder / name, "device" if name == "device" else "edge"
         more |= {"model_dirs": tuple(map(str, folders)), "keys": str(own), "store_dir": str(own / "store")}
-        return self._stack.enter_context(serving(NodeConfig(name=name, tier=tier, topology=TOPOLOGY, preload=preload, **more)))
+        return self._stack.enter_context(serving(NodeConfig(name=name, tier=tier, topology=TOPOLOGY, preload=False, **more)))
 
     def connect(self, node: NodeLoop) -> Session:
         return self._stack.enter_context(Session(self._context, node.address))
@@ -75,8 +78,15 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         yield Site(tmp_path, stack)
 
 
-def move(source: NodeLoop, target: NodeLoop, *options: str) -> Result:
-    return CliRunner().invoke(app, ["move", source.address, target.address, *options])
+def move_between(source: NodeLoop, target: NodeLoop, wait_s: float = 60.0) -> Moved:
+    """Move without a controller. Tests of releases have the command."""
+
+    def release() -> None:
+        release_move(target.machine.node, None)
+        release_move(source.machine.node, target.address)
+
+    with Context() as context:
+        return move(context, source.address, target.address, wait_s, print, release)
 
 
 def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
@@ -85,10 +95,10 @@ def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
 
 @pytest.mark.live
 def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path) -> None:
-    """The new edge has never heard of the model, nor the device of that edge. Then back, and to an edge without the device's trust."""
+    """The device has never heard of the new edge. Then back, and to an edge without the device's trust."""
     model, images = site.part(digits_model, MODEL, "fp32"), load_examples(digits_model, "test").images[: PAGE_ENTRIES + 6]
     site.allow("device", "yard", "edge")
-    hall, yard = site.start("hall", model), site.start("yard", site.part(digits_model, "other", "int8"), preload=True)
+    hall, yard = site.start("hall", model), site.start("yard", model)
     node = site.start("device", model, upstream=hall.address)
     device, stop = site.connect(node), threading.Event()
     wait_for(device, hall, "in use")
@@ -99,43 +109,43 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
 
     with ThreadPoolExecutor() as pool:
         statuses = pool.submit(ask)
-        result = move(hall, yard, "--json", "--wait", "60")
-        stop.set()
-    assert (result.exit_code, statuses.result()) == (0, {"ok"}), result.output
-    moved = json.loads(result.stdout)
-    assert (moved["num_answers"], moved["num_moved"]) == (len(images), 1)
-    assert moved["fetched_bytes"] > 0
+        try:
+            moved = move_between(hall, yard)
+        finally:
+            stop.set()
+    assert statuses.result() == {"ok"}
+    assert (moved.num_answers, moved.num_moved) == (len(images), 1)
     assert "device uses yard at tcp://127.0.0.1:" in CliRunner().invoke(app, ["status", "--address", node.address]).stdout
     after = [device.infer(MODEL, image, DEADLINE_S, ON_EDGE) for image in images]
     assert [(one.reused, one.confidence) for one in after] == [("cache-exact", one.confidence) for one in before]
     assert site.connect(yard).status().counters["cache_hits_exact"] == len(images)
     assert device.infer(MODEL, images[0], DEADLINE_S, ON_EDGE, fresh=True).prediction == before[0].prediction
-    assert "yard can be stopped" in move(yard, hall, "--wait", "60").stdout
+    assert move_between(yard, hall).num_staying == 0
     wait_for(device, hall, "in use")
     site.allow("device", "yard", "client")
     wait_until(lambda: all(one.name != "yard" for one in device.status().edges), "the end of the trust")
-    refused = move(hall, yard, "--wait", "0")
-    assert (refused.exit_code, "still on hall: device" in refused.stdout) == (1, True)
+    assert move_between(hall, yard, wait_s=0.0).staying == ("device",)
     wait_for(device, yard, UNTRUSTED)
 
 
 @pytest.mark.live
 def test_a_move_that_cannot_work_redirects_nobody(site: Site, digits_model: Path) -> None:
     site.allow("hall", "yard", "peer")
-    hall, yard = site.start("hall", digits_model), site.start("yard", site.part(digits_model, MODEL, "int8"))
-    for source, target, reason in ((hall, hall, "two edges"), (hall, yard, "another version"), (yard, hall, "does not trust")):
-        result = move(source, target)
-        assert (result.exit_code != 0, reason in result.stderr) == (True, True), result.output
+    hall, yard = (site.start(name, digits_model) for name in ("hall", "yard"))
+    other = site.start("yard", site.part(digits_model, MODEL, "int8"))
+    for source, target, reason in ((hall, hall, "two edges"), (hall, other, "the same release"), (yard, hall, "does not know")):
+        with pytest.raises(DrlctlError, match=reason):
+            move_between(source, target)
         assert site.connect(source).status().moved_to is None
 
 
 @pytest.mark.live
 def test_a_device_finds_the_edges_that_it_trusts(site: Site, digits_model: Path) -> None:
-    """By multicast on the loopback interface. It starts with no address and no model."""
+    """By multicast on the loopback interface. It starts with no address."""
     pytest.importorskip("zeroconf", reason="needs the extra mdns")
     site.allow("device", "hall", "edge")
     hall, yard = (site.start(name, digits_model, announce=True) for name in ("hall", "yard"))
-    device = site.connect(site.start("device", models=(MODEL,), discover=True))
+    device = site.connect(site.start("device", digits_model, discover=True))
     wait_for(device, hall, "in use")
     wait_for(device, yard, UNTRUSTED)
     site.allow("device", "yard", "edge")

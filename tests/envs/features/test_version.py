@@ -11,13 +11,10 @@ from drlctl.envs.features.encoder import Encoder, schema_of
 from drlctl.envs.observation_batch import RAW_FIELDS, RawState, job_column
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from tests.envs.features.test_job import TRAITS, VIEW
-from tests.envs.features.test_loading import BOTH
-from tests.envs.features.test_loading import MODEL as LOADING
 from tests.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
     "1": [43.779421, 8694.4427, 975.55622],
-    "1+loading": [50.949382, 163.65167, 23.909671],
     "1+job": [93.912501, 8694.4427, 975.55622, 87.676237, 27.974076],
 }
 """Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py and train the generalist again."""
@@ -38,14 +35,12 @@ def states(cost_model: CostModel) -> RawState:
     for row, name in enumerate(sorted(RAW_FIELDS)):
         scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
         setattr(raw, name, np.arange(NUM_STATES) % (3 + row % 2) > 0 if "reachable" in name else scale * spread(NUM_STATES, row))
-    if cost_model.load_s:
-        raw.loaded = [(BOTH, BOTH[: index % 3], ()) for index in range(NUM_STATES)]
     if cost_model.job is not None:
         raw.job = np.tile(job_column(VIEW), NUM_STATES)
     return raw
 
 
-@pytest.mark.parametrize("cost_model", [PLAIN, LOADING, replace(PLAIN, job=TRAITS)], ids=schema_of)
+@pytest.mark.parametrize("cost_model", [PLAIN, replace(PLAIN, job=TRAITS)], ids=schema_of)
 def test_features_keep_their_values(cost_model: CostModel) -> None:
     """Saved policies depend on them."""
     features = Encoder(replace(cost_model, radio_power=RADIO)).encode(states(cost_model)).as_dict()

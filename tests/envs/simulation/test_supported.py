@@ -31,11 +31,9 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(cloud=TierConfig(batching=BatchingConfig(max_batch=2)))}, "cloud.batching"),
     ({"topology": Topology(device=TierConfig(max_waiting=8))}, "device.max_waiting"),
     ({"topology": Topology(edge=TierConfig(max_waiting=40)), "background": NEIGHBOURS}, "edge.max_waiting"),
-    ({"topology": Topology(edge=TierConfig(model_memory_bytes=1))}, "edge.model_memory_bytes"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
-    ({"topology": Topology(distribute=True)}, "distribute"),
     ({"workload": WorkloadConfig(inputs=InputsConfig(perturbation="noise"))}, "workload.inputs.perturbation"),
     ({"techniques": Techniques(codecs=("identity", "int8"))}, "techniques.codecs"),
 )

@@ -14,8 +14,8 @@ import pytest
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.errors import NotStored, PeerLost
-from drlctl.runtime.messages import CHUNK_BYTES, Chunk, ChunkQuery
+from drlctl.runtime.errors import NotStored, PeerLost, UnknownModel
+from drlctl.runtime.messages import CHUNK_BYTES, Chunk, ChunkQuery, NotHere
 
 DATA = random.Random(0).randbytes(4 * CHUNK_BYTES + 1)
 FILE = StoredFile(path="file", sha256=hashlib.sha256(DATA).hexdigest(), num_bytes=len(DATA))
@@ -56,3 +56,19 @@ def test_a_file_that_is_needed_only_in_memory_needs_no_disk(tmp_path: Path) -> N
     assert fetch_small(Source(), FILE, store) == DATA
     with pytest.raises(NotStored):
         fetch_file(Source(), FILE, store)
+
+
+def test_a_lost_answer_is_asked_for_again_and_other_answers_are_skipped(tmp_path: Path) -> None:
+    source = Source()
+    answer = source.receive
+    before = [None, (NotHere(sha256="0" * 64), []), (Chunk(sha256=FILE.sha256, offset=1, num_bytes=0), [])]
+    source.receive = lambda timeout_s: before.pop() if before else answer(timeout_s)
+    assert fetch_file(source, FILE, ArtifactStore(tmp_path, len(DATA))) == DATA
+    assert source.asked == [0, 0, 1, 2, 3, 4]
+
+
+def test_a_file_that_the_controller_lacks_is_an_error(tmp_path: Path) -> None:
+    source = Source()
+    source.receive = lambda timeout_s: (NotHere(sha256=FILE.sha256), [])
+    with pytest.raises(UnknownModel, match="missing or damaged on the controller"):
+        fetch_file(source, FILE, ArtifactStore(tmp_path, len(DATA)))

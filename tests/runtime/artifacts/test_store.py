@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, StoredFile, load_manifest
-from drlctl.runtime.artifacts.store import LEFT_BEHIND_S, ArtifactStore, StoredModel, manifest_file
-from drlctl.runtime.errors import MissingFile, NotStored, UnknownModel, WrongContent
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
+from drlctl.runtime.artifacts.store import LEFT_BEHIND_S, ArtifactStore
+from drlctl.runtime.errors import NotStored, UnknownModel, WrongContent
 from drlctl.runtime.inference.engine import Engine
 
 
@@ -29,11 +29,15 @@ def make_store(directory: Path, max_bytes: int = 100) -> ArtifactStore:
     return ArtifactStore(directory, max_bytes, clock_ns=lambda: next(ticks))
 
 
+def has(store: ArtifactStore, name: str) -> bool:
+    """Whether the file exists. Unlike reading, this does not count as a use."""
+    return (store._directory / name).exists()
+
+
 def test_what_is_kept_is_read_back_by_another_process(tmp_path: Path) -> None:
     """Another store on the same folder finds the file, as a whole and in parts."""
     make_store(tmp_path).keep(sha256(b"weights"), b"weights")
     later = make_store(tmp_path)
-    assert later.has(sha256(b"weights"))
     assert later.read(sha256(b"weights")) == b"weights"
     parts = [later.read_part(sha256(b"weights"), offset, 3) for offset in (0, 3, 6)]
     assert [(part.data, part.num_bytes) for part in parts if part is not None] == [(b"wei", 7), (b"ght", 7), (b"s", 7)]
@@ -58,7 +62,7 @@ def test_a_damaged_file_counts_as_missing_and_goes(tmp_path: Path, damage: bytes
         store.keep(name, b"weights")
         (tmp_path / name).write_bytes(damage)
         assert read(store) is None
-        assert not store.has(name)
+        assert not has(store, name)
 
 
 def test_the_least_recently_used_goes_first(tmp_path: Path) -> None:
@@ -69,7 +73,7 @@ def test_the_least_recently_used_goes_first(tmp_path: Path) -> None:
         store.keep(sha256(data), data)
     assert store.read(sha256(first)) == first
     store.keep(sha256(fourth), fourth)
-    assert [store.has(sha256(data)) for data in (first, second, third, fourth)] == [True, False, True, True]
+    assert [has(store, sha256(data)) for data in (first, second, third, fourth)] == [True, False, True, True]
 
 
 def test_files_in_use_are_never_evicted(tmp_path: Path) -> None:
@@ -80,10 +84,10 @@ def test_files_in_use_are_never_evicted(tmp_path: Path) -> None:
     store.keep(sha256(held), held)
     with pytest.raises(NotStored, match="in use"):
         store.keep(sha256(big), big)
-    assert store.has(sha256(held))
-    store.release("load")
+    assert has(store, sha256(held))
+    store.hold("load", ())
     store.keep(sha256(big), big)
-    assert (store.has(sha256(held)), store.has(sha256(big))) == (False, True)
+    assert (has(store, sha256(held)), has(store, sha256(big))) == (False, True)
 
 
 def test_a_disk_that_takes_no_file_is_one_typed_error(tmp_path: Path) -> None:
@@ -120,20 +124,6 @@ def test_old_temporary_files_are_removed(tmp_path: Path) -> None:
     assert (old.exists(), young.exists()) == (False, True)
 
 
-def test_a_model_folder_is_readable_by_hash(digits_model: Path, tmp_path: Path) -> None:
-    """All files of a model folder can be read by their hash, without a copy."""
-    store = ArtifactStore(tmp_path, 100, [digits_model])
-    info = load_manifest(digits_model).variants["fp32"]
-    for file in [info.segments["0-1"], info.weights, manifest_file(digits_model)]:
-        assert file is not None
-        assert store.read(file.sha256) == (digits_model / file.path).read_bytes()
-    assert manifest_file(digits_model).path == MANIFEST_NAME
-    assert not any(tmp_path.iterdir())
-    model = StoredModel(load_manifest(digits_model), store)
-    with pytest.raises(MissingFile, match=r"lost\.onnx"):
-        model.read(StoredFile(path="lost.onnx", sha256=sha256(b"lost"), num_bytes=4))
-
-
 FILES = [bytes([65 + index]) * (5 * index + 1) for index in range(6)]
 OPERATIONS = st.lists(
     st.tuples(st.sampled_from(["keep", "read", "damage", "hold", "release"]), st.integers(0, len(FILES) - 1)), max_size=30
@@ -161,18 +151,18 @@ def test_any_operations_keep_the_store_valid(
                     assert len(data) + sum(path.stat().st_size for path in stuck if path.exists()) > max_bytes
             case "read":
                 assert store.read(sha256(data)) in (None, data)
-            case "damage" if store.has(sha256(data)):
+            case "damage" if has(store, sha256(data)):
                 (directory / sha256(data)).write_bytes(b"?")
                 intact.discard(index)
             case "hold":
                 store.hold(index, [sha256(data)])
                 held.add(index)
             case "release":
-                store.release(index)
+                store.hold(index, ())
                 held.discard(index)
         assert sum(path.stat().st_size for path in directory.glob("[!.]*")) <= max_bytes
-        intact = {other for other in intact if store.has(sha256(FILES[other]))} | (held & intact)
-        assert all(store.has(sha256(FILES[other])) for other in held & intact)
+        intact = {other for other in intact if has(store, sha256(FILES[other]))} | (held & intact)
+        assert all(has(store, sha256(FILES[other])) for other in held & intact)
 
 
 @pytest.mark.parametrize("path", ["/etc/passwd", "../secret", "link"])
@@ -197,4 +187,4 @@ def test_only_files_that_are_not_held_make_room_on_a_full_disk(tmp_path: Path) -
     for sha256, data in zip(hashes, (b"old", b"in use"), strict=True):
         store.keep(sha256, data)
     store.hold("release", hashes[1:])
-    assert [store.evict_all(), store.evict_all(), *map(store.has, hashes)] == [True, False, False, True]
+    assert [store.evict_all(), store.evict_all(), *(has(store, name) for name in hashes)] == [True, False, False, True]

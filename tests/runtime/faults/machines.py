@@ -21,27 +21,20 @@ from drlctl.runtime.protocol.events import (
     Computed,
     ComputedBatch,
     Connect,
+    CopyCache,
     CopyEnded,
-    CopyService,
     CutOff,
     Event,
-    FileKept,
     Inspect,
     Instruction,
-    KeepFile,
-    Load,
-    Loaded,
     MeasuredRun,
     Note,
-    PartRead,
-    ReadPart,
     RestartLinks,
     Run,
     RunBatch,
     RunMeasure,
     Send,
     TrainerDone,
-    Unload,
 )
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -130,7 +123,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | Connect() | RestartLinks() | Unload() | CutOff() | Note():
+            case Send() | Connect() | RestartLinks() | CutOff() | Note():
                 return None
             case Run():
                 return self._computed(instruction, at_s)
@@ -142,14 +135,8 @@ class Worker:
             case Inspect():
                 inspected = self._inspector.inspect(instruction)
                 return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock
-            case Load(segment=segment):
-                return Loaded(segment=segment, at_s=at_s)
-            case KeepFile(sha256=sha256):
-                return FileKept(sha256=sha256, at_s=at_s)
-            case CopyService():
+            case CopyCache():
                 return CopyEnded(at_s=at_s, error=self._rng.choice(["", "failed"]))
-            case ReadPart():
-                return PartRead(part=instruction, at_s=at_s, data=self._rng.choice([None, b"x" * 10]), num_bytes=10)
             case _:
                 return self._trained(instruction, at_s)
 

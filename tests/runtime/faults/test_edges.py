@@ -8,9 +8,9 @@ from collections import Counter
 import msgspec
 import pytest
 
-from drlctl.runtime.messages import EpisodeStarted, Offer, Redirect, StartEpisode
+from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Offer, StartEpisode
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
+from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source, Tick
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.protocol.peers.heartbeat import patience_s
 from drlctl.runtime.routes import ROUTINGS, Routing
@@ -18,7 +18,7 @@ from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
 from tests.runtime.faults.seeds import seeds
 from tests.runtime.faults.test_faults import break_something
-from tests.runtime.protocol_helpers import FixedFallback, decision, received, sent
+from tests.runtime.protocol_helpers import FixedFallback, decision, received, release_move, sent
 
 A, B, ALSO_A = "tcp://a:1", "tcp://b:1", "tcp://a:2"
 AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
@@ -88,7 +88,8 @@ class Edges(Network):
         self.processes[DEVICE].handle(Announced(addresses=addresses, at_s=self.clock.now_s))
 
     def redirect(self, name: str, target: str) -> None:
-        self.processes[name].receive("down", b"operator", Redirect(request_id=0, target=target))
+        release_move(self.processes[name].machine.node, target)
+        self.processes[name].handle(Tick(at_s=self.clock.now_s, memory_bytes=1))
 
 
 @pytest.mark.slow
@@ -118,16 +119,15 @@ def test_an_idle_device_counts_in_a_move_and_follows_it_at_once() -> None:
     """It knows the new edge only from the old one, which may be stopped afterwards."""
     network = Edges(0, (A,), (B,))
 
-    def num_staying(name: str, target: str) -> int:
-        redirect = Redirect(request_id=0, target=target)
+    def num_staying(name: str) -> int:
         edge = copy.deepcopy(network.processes[name].machine)
-        return sent(edge.handle(received(redirect, at_s=network.clock.now_s)), "down")[-1].num_devices
+        return sent(edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down")[-1].num_devices
 
     network.wait(40)
-    assert num_staying(EDGE, B) == 1
+    assert num_staying(EDGE) == 1
     network.redirect(EDGE, B)
     assert network.wait(5)[B] == "in use"
-    assert (num_staying(EDGE, B), num_staying(OTHER, A)) == (0, 1)
+    assert (num_staying(EDGE), num_staying(OTHER)) == (0, 1)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts import manifest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, WEIGHTS_NAME, load_manifest
 from drlctl.runtime.artifacts.reading import softmax
-from drlctl.runtime.artifacts.segments import Segment, files_of
+from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import InvalidTensor, UnknownModel
 from drlctl.runtime.inference import shared_weights
 from drlctl.runtime.inference.engine import Engine
@@ -235,9 +235,8 @@ def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
     """Its weights are in memory once per stage, not once per segment, and the listed files are enough."""
     monkeypatch.setattr(manifest, "LARGE_WEIGHTS_BYTES", 1)
     monkeypatch.setattr(manifest, "SMALL_WEIGHTS_BYTES", 1)
-    whole = Segment(model="digits-cnn", variant="fp32", start=0, stop=7, exit=2)
     shutil.copytree(digits_model, tmp_path, dirs_exist_ok=True)
-    needed = {file.path for file in files_of(engine.manifest, whole)}
+    needed = {file.path for file in list_files(engine.manifest, "edge")}
     for path in (tmp_path / "fp32").iterdir():
         if f"fp32/{path.name}" not in needed:
             path.unlink()
@@ -248,8 +247,6 @@ def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
     np.testing.assert_allclose(staged.run_batch("fp32", 0, 7, 2, images), found, rtol=1e-4, atol=1e-4)
     staged.load("fp32", 2, 6, None)
     assert len(staged._sessions) == 7
-    staged.unload("fp32", 0, 7, 2)
-    assert len(staged._sessions) == 4
 
 
 @pytest.fixture
@@ -271,7 +268,6 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(e
     for each in (first, second):
         np.testing.assert_array_equal(each.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image))
         each.load("fp32", 0, 5, None)
-        each.free_file_contents()
     files = engine.manifest.variants["fp32"].segments
     kernels = [
         {value.data_ptr() for value in getattr(each._sessions["fp32", files[key]].session.session, "shared", {}).values()}

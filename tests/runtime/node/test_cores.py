@@ -147,7 +147,6 @@ def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monke
     assert len(shared._sessions) == 5 + 1, "five stages and the whole network"
     for weights in shared._weights["fp32"].by_name.values():
         weights.update_inplace(np.zeros_like(weights.numpy()))
-    shared.free_file_contents()
     twin = shared.threaded("fp32")
     assert (plain.threaded("fp32"), twin.num_threads) == (None, 2)
     with ThreadPoolExecutor(4) as threads:

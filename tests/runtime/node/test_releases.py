@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import (
     ManifestQuery,
     NodeTelemetry,
@@ -63,8 +64,7 @@ def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:
 
 
 def loaded(ref: ReleaseRef, manifest: Manifest, policy: FixedPolicy | None = None, at_s: float = 1.0) -> ReleaseLoaded:
-    file = StoredFile(path="manifest.json", sha256=ref.sha256, num_bytes=1)
-    model = ModelCopied(key=f"tiny@{manifest.version}", manifest=manifest, file=file, at_s=at_s)
+    model = ModelCopied(key=f"tiny@{manifest.version}", manifest=manifest)
     return ReleaseLoaded(ref=ref, models=(model,), policy=policy, at_s=at_s)
 
 
@@ -111,7 +111,9 @@ def test_a_request_gets_the_version_that_it_names_and_hears_whose_turn_it_is() -
     device = device_with_both()
     assert answer(device, 1, OLD.version)[1].next_version == ""
     tell(device, CANDIDATES_TURN)
-    assert sent(device.handle(received(ManifestQuery(model="tiny"), at_s=1.0)), "down")[0].sha256 == SECOND.sha256
+    (found,) = device.handle(received(ManifestQuery(request_id=1, model="tiny"), at_s=1.0))
+    assert msgspec.json.decode(bytes(found.payload.frames[0]), type=Manifest).version == NEW.version
+    assert "tiny" in sent(device.handle(received(ManifestQuery(request_id=2, model="other"), at_s=1.0)), "down")[0].message
     answers = [answer(device, number, version) for number, version in enumerate((OLD.version, NEW.version, ""), start=2)]
     assert [(engine, outcome.next_version) for engine, outcome in answers] == [("tiny", NEW.version), (NEW_KEY, ""), (NEW_KEY, "")]
     (report,) = sent(second(device, 2.0), "controller")

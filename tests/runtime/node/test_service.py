@@ -1,4 +1,4 @@
-"""Tests of an edge that takes over the models and the cache of another."""
+"""Tests of an edge that takes over the cache of another."""
 
 from __future__ import annotations
 
@@ -8,19 +8,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.artifacts.segments import all_segments
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.cache import CacheConfig, question_of
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint
 from drlctl.runtime.inference.cache.pages import read_page, write_page
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import TakenOver, TakeOver
-from drlctl.runtime.protocol.events import CopyEnded, ModelCopied
+from drlctl.runtime.protocol.events import CopyEnded
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.loading.model_memory import ModelMemory
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
-from tests.runtime.distribution_helpers import GRAPH_BYTES, WEIGHTS_BYTES, loadable_manifest, loaded, loads, stored
 from tests.runtime.faults.messages import mutated
 from tests.runtime.protocol_helpers import LOGITS, decision, make_identity, received, sent, server_of, tiny_manifest
 
@@ -75,20 +72,12 @@ def test_a_damaged_page_causes_one_kind_of_error() -> None:
 
 
 @pytest.mark.parametrize(("error", "phase"), [("", "done"), ("no memory", "failed")])
-def test_an_edge_is_done_when_it_has_loaded_what_fits(error: str, phase: str) -> None:
-    """The variant that the old edge uses comes first."""
-    own, new = msgspec.structs.replace(tiny_manifest(), model="own"), loadable_manifest()
-    memory = ModelMemory([own], WEIGHTS_BYTES + 2 * GRAPH_BYTES)
-    edge = server_of(make_identity("edge"), HostedModels([own]), None, Downstream(), model_memory=memory, trusts=bool)
+def test_an_edge_copies_one_cache_at_a_time(error: str, phase: str) -> None:
+    edge = server_of(make_identity("edge"), HostedModels([tiny_manifest()]), None, Downstream(), cache=CacheConfig(), trusts=bool)
 
     def report(request_id: int = 1) -> TakenOver:
         return sent(edge.handle(received(TakeOver(request_id=request_id, source="tcp://a:1"), at_s=1.0)), "down")[0]
 
     assert (report().phase, report(2).phase) == ("copying", "failed")
-    first, second = loads(edge.handle(ModelCopied(key="tiny", manifest=new, file=stored("manifest", 1), loaded=("tiny/int8",), at_s=1.0)))
-    assert first.variant == second.variant == "int8"
-    edge.handle(CopyEnded(at_s=1.0))
-    edge.handle(loaded(first, 1.0))
-    assert report().phase == "loading"
-    edge.handle(loaded(second, 1.0, error=error))
-    assert (report().phase, report().num_unloaded) == (phase, len(all_segments(new, "edge")) - 2)
+    edge.handle(CopyEnded(at_s=1.0, error=error))
+    assert (report().phase, report().error) == (phase, error)

@@ -104,7 +104,7 @@ def test_a_client_of_another_version_is_refused() -> None:
 def test_a_decision_for_another_model_is_refused() -> None:
     """Although the device has that model, because the answer would get the wrong class names.  The fallback replaces a controller."""
     device = make_device(controller=True)
-    device.node.use([device.node.models.find("tiny"), HostedModel("second", replace(tiny_manifest(), model="second"), "2")])
+    device.node.models.use([device.node.models.find("tiny"), HostedModel("second", replace(tiny_manifest(), model="second"), "2")])
     foreign = replace(decision((3, 3)), model="second")
     answer = refusal(device.handle(submit(1, 1.0, foreign)))
     assert (answer.status, answer.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")

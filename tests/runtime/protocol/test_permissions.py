@@ -15,16 +15,17 @@ from drlctl.runtime.messages import (
     Contribution,
     Decided,
     Decision,
+    DevicesQuery,
     FitJob,
     FitStart,
     Gossip,
     Join,
     Leaving,
+    ManifestQuery,
     Measure,
     Message,
     OfferQuery,
     Pong,
-    Redirect,
     Refused,
     StatusQuery,
     Submit,
@@ -41,7 +42,6 @@ WORK = Work(request_id=1, decision=DECISION, stage=0, budget_s=1.0)
 START = FitStart(request_id=1, job=FitJob(name="j"), role="client")
 MEASURE = Measure(request_id=1, model="m", variant="fp32", start=0, stop=1, exit=None, repeats=1)
 DECIDED = Decided(request_id=1, decision=DECISION)
-PUBLIC_FILE, SECRET_FILE = (ChunkQuery(sha256=digit * 64, offset=0) for digit in "ab")
 KEYS = {name: OwnKey(new_seed()).public for name in ("device", "device-1", "boss")}
 
 
@@ -56,7 +56,7 @@ def keyring(tmp_path_factory: pytest.TempPathFactory) -> Keyring:
 
 
 def permissions(keyring: Keyring | None, tier: Tier = "edge") -> Permissions:
-    return Permissions(tier, {PUBLIC_FILE.sha256}, keyring)
+    return Permissions(tier, keyring)
 
 
 def holder(*roles: Role, name: str = "somebody") -> Holder:
@@ -71,13 +71,13 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (START, {"trainer"}),
         (MEASURE, {"trainer"}),
         (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "learner", "operator"}),
-        (PUBLIC_FILE, {"client", "trainer", "peer", "edge"}),
-        (SECRET_FILE, {"peer", "edge"}),
+        (ManifestQuery(request_id=1, model="m"), {"client", "trainer"}),
+        (ChunkQuery(sha256="a" * 64, offset=0), set()),
         (Leaving(), {"peer"}),
         (OfferQuery(request_id=1), {"peer", "edge", "operator"}),
         (CacheQuery(request_id=1, after=0), {"edge"}),
         (TakeOver(request_id=1, source="tcp://a:1"), {"operator"}),
-        (Redirect(request_id=1, target="tcp://a:1"), {"operator"}),
+        (DevicesQuery(request_id=1), {"operator"}),
         (DECIDED, {"client"}),
         (Pong(sequence=1, nodes=()), set()),
     ],

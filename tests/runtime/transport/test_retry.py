@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from drlctl.runtime.transport.retry import RetransmissionTimer
 
 
@@ -22,29 +24,10 @@ def test_the_timeout_doubles() -> None:
     assert sent_again_at(patience, 20) == [2, 6, 14]
 
 
-def test_the_timeout_follows_the_transfer_time() -> None:
-    """The next timeout is the measured transfer time, multiplied by the number of concurrent transfers, plus 2 s."""
-    for num_at_once, copy_at_s in ((1, 18), (4, 36)):
-        patience = RetransmissionTimer(2.0, num_at_once=num_at_once)
-        patience.send(0.0)
-        patience.answered(9.0, 3.0)
-        patience.send(10.0)
-        assert sent_again_at(patience, 40)[0] == copy_at_s
-
-
-def test_transfer_time_after_retransmissions() -> None:
-    """After retransmissions, the transfer time is at most the time since the first transmission."""
-    patience = RetransmissionTimer(2.0, num_at_once=4)
-    patience.send(0.0)
-    assert sent_again_at(patience, 7) == [2, 6]
-    patience.answered(7.0)
-    assert patience.wait_s == 9.0
-
-
-def test_the_timeout_has_a_lower_bound() -> None:
-    """The timeout has a lower bound, and an initial value."""
-    patience = RetransmissionTimer(2.0, 5.0)
-    assert patience.wait_s == 5.0
-    patience.send(0.0)
-    patience.answered(0.0, 1.0)
-    assert patience.wait_s == 2.0
+@pytest.mark.parametrize(("dwell_s", "wait_s"), [(0.0, 5.0), (1.0, 4.0), (9.0, 2.0)])
+def test_the_timeout_follows_the_transfer_time_since_the_first_copy(dwell_s: float, wait_s: float) -> None:
+    timer = RetransmissionTimer(2.0)
+    timer.send(10.0)
+    timer.send_again(12.0)
+    timer.answered(13.0, dwell_s)
+    assert timer.wait_s == wait_s

@@ -24,7 +24,7 @@ class _Segment(NamedTuple):
 
 
 def _tier(tier: str, *others: str) -> list[_Segment]:
-    other = (*others, *(f"{part} {tier}" for part in ("reuse", "load", "codec", "serialise")))
+    other = (*others, *(f"{part} {tier}" for part in ("reuse", "codec", "serialise")))
     return [
         _Segment(tier, "waiting", (f"queue {tier}",)),
         _Segment(tier, "computing, sending", (f"compute {tier}",)),

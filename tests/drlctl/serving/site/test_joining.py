@@ -286,13 +286,6 @@ def test_a_controller_cannot_make_a_machine_name_files_or_networks(tmp_path: Pat
         node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
 
 
-@pytest.mark.parametrize("setting", ["cloud.model_memory_bytes=1000"])
-def test_a_site_keeps_no_setting_with_which_a_node_would_not_start(site: Site, setting: str) -> None:
-    with pytest.raises(InvalidConfig, match="a site cannot have"):
-        prepare_site(site.folder, settings=[f"topology.{setting}"])
-    assert read_members(site.folder).settings == ()
-
-
 @pytest.mark.parametrize(("changed", "restarted"), [("device", ["device"]), ("edge", ["device", "edge"]), ("cloud", list(TIERS))])
 def test_a_setting_changes_no_node_above_its_tier(tmp_path: Path, changed: Tier, restarted: list[Tier]) -> None:
     def config(tier: Tier, *settings: str) -> object:

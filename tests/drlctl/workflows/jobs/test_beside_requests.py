@@ -18,7 +18,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
 from drlctl.system.client import Client
-from drlctl.workflows.jobs.beside_requests import obstacle_to_releases, with_times_of
+from drlctl.workflows.jobs.beside_requests import with_times_of
 from tests.drlctl.processes import until
 from tests.drlctl.system.test_up import up
 
@@ -40,10 +40,8 @@ def test_only_train_and_serve_trains_its_model() -> None:
     """With another model for the requests, the job has nothing to release.  Nor can nodes that load their models on demand take any."""
     scenario = load_scenario("train-and-serve")
     assert scenario.trains_its_model
-    assert not obstacle_to_releases(scenario)
     assert not scenario.of_model("digits-cnn").trains_its_model
     assert not replace(scenario, job=None).trains_its_model
-    assert obstacle_to_releases(load_scenario("train-and-serve", settings=["topology.distribute=true"])) == "topology.distribute"
 
 
 def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:

@@ -227,11 +227,11 @@ def test_repeated_episodes_are_counted_and_said() -> None:
 def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     """A caveat names techniques that the simulator does not model."""
     scenario, records = toy_scenario(), three_seeds("learned", NOISE)
-    cold = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, distribute=True))
-    for used, left_out in ((scenario, 0), (cold, 1)):
+    lossy = msgspec.structs.replace(scenario, techniques=msgspec.structs.replace(scenario.techniques, codecs=("identity", "int8")))
+    for used, left_out in ((scenario, 0), (lossy, 1)):
         summary = summarise(INFO, used, by_arm(records))
         assert len(summary.not_modelled) == left_out
-        assert sum("not modelled by the simulator: distribute" in line for line in conclude(summary).caveats) == left_out
+        assert sum("not modelled by the simulator: techniques.codecs" in line for line in conclude(summary).caveats) == left_out
 
 
 @pytest.mark.parametrize("learned", [None, "learned"])

@@ -11,7 +11,7 @@ import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.reading import softmax
-from drlctl.runtime.artifacts.segments import all_segments, files_of
+from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.inference.answers import class_probabilities
 from drlctl.runtime.inference.engine import Engine
@@ -71,7 +71,7 @@ def test_the_cascade_is_measured_and_a_device_needs_only_the_small_model(folder:
     info = manifest.variants["fp32"]
     assert info.accuracy["validation"] == pytest.approx((2 / 3, 1))
     assert info.exit_shares == pytest.approx((2 / 3, 1 / 3))
-    files = {tier: {file.path for one in all_segments(manifest, tier) for file in files_of(manifest, one)} for tier in ("device", "edge")}
+    files = {tier: {file.path for file in list_files(manifest, tier)} for tier in ("device", "edge")}
     assert files["device"] == {"fp32/input.onnx", "fp32/model0.onnx"} == files["edge"] - {"fp32/model1.onnx"}
 
 

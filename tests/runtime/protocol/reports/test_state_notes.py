@@ -7,7 +7,7 @@ from drlctl.runtime.protocol.reports.state_notes import CALM_S, StateNotes
 
 def texts(notes: StateNotes, at_s: float, **counters: int) -> list[str]:
     """The lines after one check."""
-    return [note.text for note in notes.check(counters, (), at_s)]
+    return [note.text for note in notes.check(counters, at_s)]
 
 
 def test_an_overload_has_a_beginning_and_an_end() -> None:
@@ -24,7 +24,7 @@ def test_an_overload_has_a_beginning_and_an_end() -> None:
 def test_requests_that_are_decided_again_are_counted() -> None:
     """The line about a lost node's requests has their number."""
     notes = StateNotes()
-    assert [note.details for note in notes.check({"decided_again": 3}, (), 1.0)] == [{"requests": 3}]
+    assert [note.details for note in notes.check({"decided_again": 3}, 1.0)] == [{"requests": 3}]
     assert texts(notes, 2.0, decided_again=3) == []
 
 

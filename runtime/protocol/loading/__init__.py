@@ -1,1 +1,0 @@
-"""Model files and segments: download from above, upload to nodes below, and loading into limited memory."""
