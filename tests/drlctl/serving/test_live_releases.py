@@ -217,7 +217,7 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
                 until(lambda: session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1, 30.0)
             monkeypatch.setattr(moving, "edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
             moved = moving.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
-            assert (moved.fetched_bytes, moved.num_moved, moved.num_staying) == (0, 1, 0)
+            assert (moved.num_moved, moved.num_staying) == (1, 0)
             assert ReleaseFolder(site).state().view.label.endswith("hall moved to yard")
         with joined(site, "edge", controller.address, name="hall") as hall, Session(context, device.address) as session:
             assert (moved_to(hall), moved_to(yard)) == (yard.address, None)

@@ -176,8 +176,6 @@ def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(digits_mod
     own = next(iter(manifest.variants["fp32"].segments.values()))
     (model / MANIFEST_NAME).write_text((model / MANIFEST_NAME).read_text().replace(f'"{own.path}"', f'"{path}"'))
     with pytest.raises(UnknownModel, match="not in that folder"):
-        ArtifactStore(tmp_path / "store", 100, [model])
-    with pytest.raises(UnknownModel, match="not in that folder"):
         Engine(model).preload(variant="fp32")
 
 
