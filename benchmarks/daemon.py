@@ -1,36 +1,33 @@
-"""Latency of the controller daemon, relative to a raw ZeroMQ echo of the same bytes.
+"""Time that a device needs for one decision, for each kind of policy that a controller can give it.
 
-Every round measures the echo, the decision in this process (decode, decide, encode) and the daemon.  The bundle has random weights.
+Every round measures all of them, so that a busy host hits them alike.  The bundle has random weights.  The class is
+examples/own_heuristic.py, once in this process, and once in a process of its own, as a device runs it.
+benchmarks/many_devices.py measures the controller itself.
 """
 
 from __future__ import annotations
 
-import statistics
-import sys
-import tempfile
-import time
 from importlib import resources
 from pathlib import Path
 
 import numpy as np
 import psutil
 
-from benchmarks.echo import Echo, dealer_times_s
-from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, save_bundle
+from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.messages import LinkView, NodeView, Observation
-from drlctl.runtime.node.launch import Process
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.decisions import GuardedPolicy, prepare
+from drlctl.serving.choosers import Chooser, ChooserProcess
+from drlctl.serving.device_policy import RunningPolicy
+from drlctl.serving.model_policy import ModelPolicy
 
 ROUNDS, REPEATS = 20, 200
 HIDDEN_SIZE = 48
+OWN_CLASS = f"{Path(__file__).parents[1]}/examples/own_heuristic.py:Frugal"
 
 
 def random_bundle() -> Bundle:
@@ -73,48 +70,28 @@ def busy_observation() -> Observation:
     )
 
 
-def decision_times_s(controller: GuardedPolicy, request: list[bytes | memoryview], repeats: int) -> list[float]:
-    """Times to decode, decide and encode in this process."""
-    times = []
-    for _ in range(repeats):
-        started_s = time.perf_counter()
-        message, _ = from_frames(request)
-        assert isinstance(message, Observation)
-        to_frames(controller.answer(message).message)
-        times.append(time.perf_counter() - started_s)
-    return times
-
-
 def main() -> None:
-    bundle, request = random_bundle(), to_frames(busy_observation())
-    controller = GuardedPolicy(prepare(bundle))
-    reply = to_frames(controller.answer(busy_observation()).message)
-    print(
-        f"Daemon with {bundle.manifest.cost_model.num_decisions} candidates, request {len(request[0])} bytes, reply {len(reply[0])} bytes"
-    )
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "bundle"
-        save_bundle(bundle, path)
-        process = Process([sys.executable, "-P", "-m", "drlctl", "serve", str(path), "--exit-with-parent"], "controller daemon")
-        try:
-            with Echo(len(reply[0])) as echo, Context() as context:
-                dealer = context.dealer(str(process.ready["address"]))
-                dealer_times_s(dealer, request, REPEATS)
-                echoes, decisions, daemons = [], [], []
-                for _ in range(ROUNDS):
-                    echoes.append(echo.round_trips_s([len(request[0])], REPEATS))
-                    decisions.append(decision_times_s(controller, request, REPEATS))
-                    daemons.append(dealer_times_s(dealer, request, REPEATS))
-                dealer.close()
-            show("raw echo", echoes)
-            show("decode, decide, encode", decisions)
-            show("daemon", daemons)
-            rounds = list(zip(*([statistics.median(times) for times in part] for part in (echoes, decisions, daemons)), strict=True))
-            print(f"daemon / echo              {statistics.median(c / a for a, _, c in rounds):.2f}  (p50, median of rounds)")
-            print(f"daemon / (echo + decision) {statistics.median(c / (a + b) for a, b, c in rounds):.2f}")
-            print(f"daemon's resident memory   {psutil.Process(process.pid).memory_info().rss / 1e6:.0f} MB")
-        finally:
-            process.stop()
+    policy = ModelPolicy(random_bundle())
+    catalogue = policy.cost_model
+    choosers = {
+        "bundle": None,
+        "named rule (queue-price)": Chooser("queue-price", catalogue, catalogue),
+        "class, in this process": Chooser(OWN_CLASS, catalogue, catalogue),
+        "class, in its own process": ChooserProcess(OWN_CLASS, catalogue, catalogue, budget_s=10.0),
+    }
+    running = {name: RunningPolicy(policy, chooser=chooser) for name, chooser in choosers.items()}
+    rounds: dict[str, list[list[float]]] = {name: [] for name in running}
+    observation = busy_observation()
+    for _ in range(ROUNDS):
+        for name, each in running.items():
+            answers = [each.decide(observation) for _ in range(REPEATS)]
+            assert all(answer.reason == "policy" for answer in answers), each.failure
+            rounds[name].append([answer.took_s for answer in answers])
+    print(f"One decision among {catalogue.num_decisions} candidates")
+    for name, times_s in rounds.items():
+        show(name, times_s)
+    (child,) = psutil.Process().children()
+    print(f"resident memory of the class's process: {child.memory_info().rss / 1e6:.0f} MB")
 
 
 def show(name: str, rounds: list[list[float]]) -> None:

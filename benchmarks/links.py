@@ -272,7 +272,7 @@ class Experiments:
         self._site.start_controller(bundle)
         with self._site.client() as session:
             until_s = time.monotonic() + 60
-            while (policy := session.status().policy) is None or policy.digest != digest:
+            while (policy := session.status().policy) is None or digest not in policy.digests.values():
                 assert time.monotonic() < until_s, f"the device did not take the bundle {digest[:12]} within 60 s"
                 time.sleep(0.1)
 

@@ -96,8 +96,8 @@ class SimulatedDevice:
         del self._missing[0]
         if not self._fetched[0]:
             release = read_release(data)
-            self._fetched = (release.number, release.bundle.digest)
-            self._missing = [(file.sha256, at) for file in release.bundle.files for at in range(0, file.num_bytes, messages.CHUNK_BYTES)]
+            self._fetched = (release.number, release.policies[self._model.model].digest)
+            self._missing = [(file.sha256, at) for file in release.policy_files for at in range(0, file.num_bytes, messages.CHUNK_BYTES)]
         if not self._missing:
             self._digests.update([self._fetched])
             self._fetched = (0, "")
@@ -131,7 +131,7 @@ class SimulatedDevice:
             links=self._seen.links,
             ended=tuple(ended[: messages.feedback.MAX_ENDED]),
             origins=tuple(origins[: messages.feedback.MAX_ENDED]),
-            policy=messages.PolicyView(digest=digest, error=self.error, controller="connected"),
+            policy=messages.PolicyView(error=self.error, controller="connected"),
             software=SOFTWARE_VERSION,
             release=self.release,
         )

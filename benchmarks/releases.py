@@ -37,6 +37,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import ControllerReport, StatusReport
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.releases import ReleaseFolder, publish
 from drlctl.system.status import Questions, SystemStatus
 from drlctl.workflows.generalist import generalist_bundle
@@ -116,7 +117,7 @@ class Site:
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk], check=True)
         stack.callback(lambda: subprocess.run(["umount", self.disk], check=True))
         stack.callback(self._stop_all)
-        publish(self.site, [first.folder], generalist_bundle(first.folder))
+        publish(self.site, [first.folder], [ModelPolicy(generalist_bundle(first.folder))])
         for name in names:
             self.start(name)
         self._questions = stack.enter_context(closing(Questions(stack.enter_context(Context(str(self.site / "keys"))), self.addresses)))
@@ -274,7 +275,7 @@ def roll_with_damage(site: Site, present: Version, new: Version) -> None:
     print("the edge has started with a damaged file, and has fetched it again")
 
     def publish_damaged() -> None:
-        publish(site.site, [new.folder], generalist_bundle(new.folder), "direct")
+        publish(site.site, [new.folder], [ModelPolicy(generalist_bundle(new.folder))], "direct")
         damage(site.site / "files", new)
 
     site.kill("controller", publish_damaged)

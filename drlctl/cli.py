@@ -12,7 +12,6 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from drlctl.commands import (
-    adapt,
     demo,
     doctor,
     evaluate,
@@ -45,7 +44,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 
 GROUPS = {
     "Start here": (demo, doctor),
-    "Train": (profile, train, adapt, fit),
+    "Train": (profile, train, fit),
     "Deploy": (up, init, join, token, remove, release, rollback, status, infer, frigate),
     "Deploy by hand": (node, serve, keys, move),
     "Evaluate": (evaluate, report, study),

@@ -66,11 +66,11 @@ def far_controller(site: Site, _: Path) -> None:
     site.start_node("device", *options)
     site.network.set_link(20, round_trip_s=0.1)
     with site.client() as device, site.client("controller") as controller:
-        until(lambda: device.status().policy.digest == first, LIMIT_S)
+        until(lambda: device.status().policy.digests.get(MODEL) == first, LIMIT_S)
         outcomes = [device.infer(MODEL, IMAGE, LIMIT_S)]
         second = save_bundle(make_bundle(seed=2), site.work / "bundle", key).manifest.digest
         site.processes["controller"].send_signal(signal.SIGHUP)
-        until(lambda: outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S)) or device.status().policy.digest == second, LIMIT_S)
+        until(lambda: outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S)) or device.status().policy.digests.get(MODEL) == second, LIMIT_S)
         assert_by_policy(outcomes)
         numbers = itertools.count()
         until(lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes), LIMIT_S)

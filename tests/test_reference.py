@@ -41,7 +41,7 @@ def test_the_grafana_board_asks_for_metrics_that_exist() -> None:
     node = NodeHealth()
     node.update(make_device().status(0, 1.0))
     controller = Metrics(lambda: True)
-    controller.bundle("", "", "", "")
+    controller.set_policies({"": ""})
     families = [*node.registry.collect(), *controller.registry.collect()]
     names = {sample.name for family in families for sample in family.samples} | {metric.name for metric in NODE_METRICS}
     labels = {label for family in families for sample in family.samples for label in sample.labels}

@@ -152,15 +152,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.tensor_shapes()}) if shape is not None else None
         )
 
-    def check_successor(self, other: Bundle) -> None:
-        """Raise InvalidBundle if this bundle is trusted, and `other`, which should replace it, is older or not trusted."""
-        before = self.manifest.provenance.created_at
-        after = other.manifest.provenance.created_at
-        if self.is_trusted and not other.is_trusted:
-            raise InvalidBundle("the bundle in use is signed with a trusted key, and the new one is not")
-        if self.is_trusted and after < before:
-            raise InvalidBundle(f"the new bundle is from {after or 'an unknown time'}, and the one in use is newer, from {before}")
-
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
         trained = self.manifest.cost_model.model

@@ -20,7 +20,7 @@ asked; `nobody` stands for a refusal."""
 def controller_metrics_page() -> str:
     """docs/reference/controller-metrics.md."""
     metrics = Metrics(lambda: True)
-    metrics.bundle("", "", "", "")
+    metrics.set_policies({"": ""})
     families = [family for family in metrics.registry.collect() if family.name.startswith("drlctl_")]
     return page(
         "Metrics of the controller",

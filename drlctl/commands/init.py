@@ -71,7 +71,7 @@ def command(
     from drlctl.serving.site.folder import NODE_NAME, site_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, machine_name
     from drlctl.serving.site.releases import publish
-    from drlctl.workflows.releasing import policy_for
+    from drlctl.workflows.releasing import choose_policies
     from drlctl.workflows.site import founding, services
     from drlctl.workflows.training.measured_site import renew_policy
 
@@ -88,7 +88,7 @@ def command(
     founding.prepare_site(folder, listen, http, address or (), settings or ())
     if first is not None:
         model_dirs, trained = first
-        publish(folder, model_dirs, trained or policy_for(folder, model_dirs))
+        publish(folder, model_dirs, choose_policies(folder, model_dirs, trained))
     elif any(setting.startswith(ALLOWANCE_KEYS) for setting in settings or ()):
         note(renew_policy(folder))
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)

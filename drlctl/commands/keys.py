@@ -14,7 +14,6 @@ from drlctl.console.output import note, print_json, print_line, print_table, pri
 
 ROLES = (
     "client: send requests. peer: a node, which passes requests on. controller: decide requests. trainer: start jobs, sign bundles."
-    " learner: offer policies for one scenario."
     " edge: get the requests of this device, or the service of this edge. operator: run `drlctl move`."
 )
 FolderOption = Annotated[Path | None, typer.Option("--keys", help="Folder of the keys [default: $DRLCTL_KEYS or ~/.config/drlctl/keys].")]
@@ -27,7 +26,6 @@ class RoleName(StrEnum):
     PEER = "peer"
     CONTROLLER = "controller"
     TRAINER = "trainer"
-    LEARNER = "learner"
     EDGE = "edge"
     OPERATOR = "operator"
 
@@ -64,7 +62,7 @@ def show_command(keys: FolderOption = None, as_json: JsonOption = False) -> None
     print_text(f"folder  {ring.folder}")
     if others:
         print_text()
-        rows = [(o.name, ", ".join(o.roles).replace("learner", f"learner of {o.scenario}") or "revoked", o.key) for o in others]
+        rows = [(o.name, ", ".join(o.roles) or "revoked", o.key) for o in others]
         print_table(("name", "roles", "key"), rows, wide=True)
 
 
@@ -73,13 +71,12 @@ def allow_command(
     name: Annotated[str, typer.Argument(help="Name of the host or user; for a node that trains, the --name of the node.")],
     key: Annotated[str, typer.Argument(help="Its public key, as `drlctl keys show` prints it there.")],
     role: Annotated[list[RoleName], typer.Option("--role", help=f"May be repeated. {ROLES}")],
-    scenario: Annotated[str, typer.Option(help="With --role learner: the `name` in the scenario's file [default: none].")] = "",
     keys: FolderOption = None,
 ) -> None:
     """Let the holder of a key connect.  Running nodes and controllers notice it at once."""
     from drlctl.runtime.keys.keyring import allow, keys_dir
 
-    allow(keys or keys_dir(), name, key, tuple(each.value for each in role), scenario)
+    allow(keys or keys_dir(), name, key, tuple(each.value for each in role))
 
 
 @app.command("revoke")

@@ -160,9 +160,6 @@ RayOption = Annotated[
 MaxDriftOption = Annotated[
     float, typer.Option(help="Factor between measured and expected times from which the queue price decides; inf for never.")
 ]
-LearningOption = Annotated[
-    Path | None, typer.Option(help="Folder in which the controller records requests, and finds policies of `drlctl adapt` [default: none].")
-]
 OwnPolicyOption = Annotated[
     str,
     typer.Option(

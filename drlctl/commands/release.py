@@ -49,7 +49,7 @@ def command(
     from drlctl.runtime.models.build import ensure_trained_model
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.releases import publish, site_key
-    from drlctl.workflows.releasing import policy_for
+    from drlctl.workflows.releasing import choose_policies
 
     if remove and trial and (models or bundle):
         raise typer.BadParameter("a removal has no trial; release the rest first, or give --no-trial", param_hint="--remove")
@@ -59,9 +59,9 @@ def command(
         print_releases(site, as_json)
         return
     folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in models or ()]
-    policy = load_bundle(bundle) if bundle is not None else policy_for(site, folders, remove or ())
-    if bundle is None and policy is not None:
+    policies = choose_policies(site, folders, load_bundle(bundle) if bundle is not None else None)
+    if bundle is None and any(not policy.chooser for policy in policies):
         note("the generalist decides for this version; `drlctl train` makes a policy of its own")
-    release, order = publish(site, folders, policy, "trial" if trial else "direct", remove or ())
+    release, order = publish(site, folders, policies, "trial" if trial else "direct", remove or ())
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait, as_json)

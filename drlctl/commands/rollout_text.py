@@ -52,7 +52,7 @@ def print_releases(site: Path, as_json: bool) -> None:
         print_json({"releases": releases, "rollout": state.view})
         return
     roles = {**dict.fromkeys(state.earlier, "used before"), state.view.candidate: "candidate", folder.present(): "in use"}
-    rows = [(str(release.number), roles.get(release.number, ""), release.author, release.label) for release in releases]
-    print_table(("release", "state", "made by", "content"), rows, prose="content")
+    rows = [(str(release.number), roles.get(release.number, ""), release.label) for release in releases]
+    print_table(("release", "state", "content"), rows, prose="content")
     if state.view.news:
         print_text(state.view.news)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, LearningOption, MaxDriftOption, OwnPolicyOption
+from drlctl.commands.options import CertificateOption, InsecureOption, KeysOption, MaxDriftOption
 from drlctl.console.completion import complete_bundle
 from drlctl.console.output import print_line
 
@@ -15,14 +15,11 @@ from drlctl.console.output import print_line
 def command(
     bundle: Annotated[
         Path | None,
-        typer.Argument(
-            help="Trained policy, as `drlctl train` writes it; with --policy also a cost model.", autocompletion=complete_bundle
-        ),
+        typer.Argument(help="Trained policy, as `drlctl train` writes it.", autocompletion=complete_bundle),
     ] = None,
     site: Annotated[
         Path | None, typer.Option(help="Folder of a site, whose releases and keys take the place of BUNDLE [default: none].")
     ] = None,
-    policy: OwnPolicyOption = "",
     listen: Annotated[
         str, typer.Option(help="Address for devices: tcp://HOST:PORT or ipc://PATH; port * is a free one.")
     ] = "tcp://127.0.0.1:*",
@@ -33,20 +30,14 @@ def command(
         typer.Option(help="HOST:PORT of the live page, /livez, /readyz, /metrics and /status; port 0 is a free one, '' turns them off."),
     ] = "127.0.0.1:0",
     certificate: CertificateOption = None,
-    cost_model: Annotated[
-        list[Path] | None,
-        typer.Option(help="Cost model (JSON) or bundle of another model, for the queue price; may be repeated [default: none]."),
-    ] = None,
     max_drift: MaxDriftOption = 2.0,
-    learning: LearningOption = None,
-    older: Annotated[bool, typer.Option("--older", help="With keys: go back to a policy that is older than the last one in use.")] = False,
     grace: Annotated[float, typer.Option(min=0.0, help="Seconds after SIGTERM in which queued requests are answered.")] = 10.0,
     exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Log reloads and signals to stderr.")] = False,
 ) -> None:
-    """Serve a trained policy, one of your own, or a site's releases.
+    """Serve a trained policy, or a site's releases.
 
-    Devices get a bundle and decide with it themselves.  For a policy of your own, they ask for each decision.
+    Devices get a bundle and decide with it themselves.
 
     The controller prints one JSON line with its addresses when it is ready.  SIGHUP loads the bundle again; if the new one is invalid,
     the old one stays in use.  SIGTERM answers queued requests and stops with exit code 0; a second SIGTERM stops at once.
@@ -65,18 +56,10 @@ def command(
         listen=listen,
         http=http,
         keys=find_keys(keys, insecure, listen, *([f"http://{http}"] if http else [])),
-        older=older,
         certificate=certificate,
         insecure=insecure,
-        cost_models=tuple(cost_model or ()),
         max_drift=max_drift,
-        learning=learning,
         grace_s=grace,
         exit_with_parent=exit_with_parent,
     )
-    make_policy = None
-    if policy:
-        from drlctl.workflows.comparison.own_policies import served_policy
-
-        make_policy = served_policy(policy)
-    raise typer.Exit(Daemon(config, make_policy).run(print_line))
+    raise typer.Exit(Daemon(config).run(print_line))

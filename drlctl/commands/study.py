@@ -225,9 +225,9 @@ def replay(
     rows.
     """
     from drlctl.agents.heuristics import HEURISTICS
+    from drlctl.agents.own_policies import import_policies
     from drlctl.experiments.studies.replay.play import run_replay
     from drlctl.experiments.studies.replay.settings import load_replay, shipped_replays
-    from drlctl.workflows.comparison.own_policies import import_policies
 
     if not paper:
         for shipped in shipped_replays():

@@ -12,11 +12,9 @@ import typer
 from drlctl.commands.options import (
     BundleOption,
     CertificateOption,
-    LearningOption,
     MaxDriftOption,
     ModelOption,
     OutOption,
-    OwnPolicyOption,
     ProfileOption,
     SetOption,
     StateOption,
@@ -51,7 +49,6 @@ def command(
     controller: Annotated[
         str, typer.Option(help="Address of a running `drlctl serve` that decides, instead of --bundle [default: none].")
     ] = "",
-    policy: OwnPolicyOption = "",
     profile: ProfileOption = None,
     http: Annotated[
         str, typer.Option(help="HOST:PORT for requests over HTTP, and of the live page; port 0 is a free one.")
@@ -66,7 +63,6 @@ def command(
     certificate: CertificateOption = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Let other hosts use --http without a token and without HTTPS.")] = False,
     max_drift: MaxDriftOption = 2.0,
-    learning: LearningOption = None,
     state: StateOption = None,
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
     workload: Annotated[
@@ -76,7 +72,7 @@ def command(
 ) -> None:
     """Run the device, edge and cloud of a scenario on this host.
 
-    A policy decides where each request is computed: that of --bundle, --policy or --controller, or else the generalist, which comes with
+    A policy decides where each request is computed: that of --bundle or --controller, or else the generalist, which comes with
     drlctl.  It uses the model's profile, or else the speeds that the nodes measure.
 
     Send requests with `drlctl infer`, or to the --http address, where a browser also shows a live page.  The nodes run until Ctrl-C or
@@ -107,23 +103,23 @@ def command(
     check_unpublished(path)
     model = model or (trained.manifest.cost_model.model if trained is not None else "")
     pair = find_pair(chosen, model, profile)
-    _check(pair, policy, bundle, learning)
+    if pair is not None:
+        pair.profile.check_runs_live()
     with contextlib.ExitStack() as stack:
         with ProgressLine() as progress:
             chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
         tau = _tau_rule(trained, chosen) if trained is not None else None
-        note(f"decisions by {policy or _decider(bundle, controller)}; logs in {logs}")
-        options = ["--http", "127.0.0.1:0", "--max-drift", str(max_drift), *(["--learning", str(learning)] if learning is not None else [])]
+        note(f"decisions by {_decider(bundle, controller)}; logs in {logs}")
+        options = ["--http", "127.0.0.1:0", "--max-drift", str(max_drift)]
         site = cost_model = daemon = None
-        if _releases_versions(chosen, policy, controller):
+        if _releases_versions(chosen, controller):
             with ProgressLine() as progress:
                 site = stack.enter_context(temporary_site(chosen, trained, progress))
             daemon = stack.enter_context(served_site(site, logs, options))
         else:
-            cost_model = stack.enter_context(_cost_model(chosen, pair if profile is not None or bundle is None else None, bundle))
-            if bundle or policy or not controller:
-                own = policy or ("" if bundle or pair is None else "generalist")
-                daemon = stack.enter_context(served_bundle(bundle or cost_model, logs, own, options))
+            cost_model = stack.enter_context(_cost_model(chosen, pair if profile is not None and bundle is not None else None, bundle))
+            if bundle or not controller:
+                daemon = stack.enter_context(served_bundle(bundle or cost_model, logs, options))
         controller = str(daemon.ready["address"]) if daemon is not None else controller
         health = SystemHealth()
         front = stack.enter_context(contextlib.closing(HttpFront(pages, health, str(daemon.ready["http"]) if daemon is not None else "")))
@@ -152,12 +148,12 @@ def _cost_model(scenario: Scenario, pair: Pair | None, bundle: Path | None) -> c
     return contextlib.nullcontext(bundle) if bundle is not None else generalist_folder(scenario)
 
 
-def _releases_versions(scenario: Scenario, policy: str, controller: str) -> bool:
+def _releases_versions(scenario: Scenario, controller: str) -> bool:
     """Whether the versions of the scenario's job come into use.  If its job trains the model in vain, a note says why."""
 
     if not scenario.trains_its_model:
         return False
-    obstacle = "--policy" if policy else "--controller" if controller else ""
+    obstacle = "--controller" if controller else ""
     if obstacle:
         note(f"the job trains {scenario.model}, but with {obstacle} the nodes keep its first version")
     return not obstacle
@@ -215,18 +211,6 @@ def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: str) ->
             "logs": str(logs),
         }
     )
-
-
-def _check(pair: Pair | None, policy: str, bundle: Path | None, learning: Path | None) -> None:
-    """Raise InvalidProfile if the profile is only a table, and InvalidInput if a policy or a learner lacks what it needs."""
-    from drlctl.runtime.errors import InvalidInput
-
-    if pair is not None:
-        pair.profile.check_runs_live()
-    if learning is not None and (bundle is None or policy):
-        raise InvalidInput("a learner improves a trained policy: --learning needs --bundle, and no --policy")
-    if policy and bundle is None and pair is None:
-        raise InvalidInput(f"{policy} needs the times of the decisions, but the model has no profile: `drlctl profile` measures one")
 
 
 def _decider(bundle: Path | None, controller: str) -> str:

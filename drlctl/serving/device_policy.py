@@ -1,98 +1,149 @@
-"""The learned policy on a device: it decides requests in the device's own process.
+"""The policies on a device, one for each model.
 
-A device with keys uses only bundles that a trainer has signed, alone or in a release, or a learner of the bundle's scenario.
+    a bundle's network            decides in the node's process; during drift the fallback decides in its place
+    a named rule                  decides in the node's process, also during drift
+    a class or agent (choosers)   decides in a process of its own, also during drift
+
+The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
+from weakref import WeakValueDictionary
 
-from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, read_bundle
-from drlctl.agents.learned.signature import check_signature
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.errors import InvalidBundle, InvalidDecision
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import Decided, Observation
+from drlctl.runtime.messages import Decision, Observation, Outcome, Reason
+from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.runtime.protocol.policy import OwnDecision
-from drlctl.serving.decisions import GuardedPolicy, prepare
-from drlctl.serving.drift import MAX_DRIFT
-from drlctl.serving.fallback import DeviceFallback
+from drlctl.runtime.protocol.policy import DevicePolicy, OwnDecision
+from drlctl.serving.choosers import Chooser, ChooserProcess, find_allowed
+from drlctl.serving.drift import MAX_DRIFT, DriftWatch
 from drlctl.serving.generalist import generalist_for
+from drlctl.serving.model_policy import ModelPolicy, open_policy
 
 log = logging.getLogger(__name__)
 
-RECEIVED = Path("BUNDLE")
-"""What errors call a bundle that came from the controller."""
+NUM_RECENT, MAX_FAILED = 50, 4
+"""The device reports a policy that has failed for more than MAX_FAILED of its last NUM_RECENT requests."""
 
 
-class BundleOnDevice:
-    """A bundle's policy with the checks of decisions.py.  During drift, its fallback decides."""
+class RunningPolicy:
+    """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/protocol/policy.py)."""
 
-    def __init__(self, bundle: Bundle, max_drift: float = MAX_DRIFT) -> None:
-        """Raises InvalidProfile if the bundle has no decision for the device alone."""
-        loaded = prepare(bundle)
-        self.digest = loaded.digest
-        self.model = loaded.cost_model.model
-        self.fallback = DeviceFallback(loaded.cost_model, max_drift)
-        self._guarded = GuardedPolicy(loaded)
+    def __init__(self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, chooser: Chooser | ChooserProcess | None = None) -> None:
+        """`chooser`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
+        self.digest = policy.digest
+        self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
+        self._network = BundlePolicy(policy.bundle)
+        self._chooser = chooser
+        self._errors: deque[str] = deque(maxlen=NUM_RECENT)
+        """For each of the last requests, why the policy failed; empty if it did not."""
+
+    @property
+    def failure(self) -> str:
+        """The last error, if the policy has lately failed often; else empty."""
+        errors = [error for error in self._errors if error]
+        return errors[-1] if len(errors) > MAX_FAILED else ""
 
     def decide(self, observation: Observation) -> OwnDecision:
-        """Decide one request."""
+        """Decide one request.  Raises nothing."""
         started_s = time.perf_counter()
-        message, reason = self._guarded.answer(observation, self.fallback)
-        return OwnDecision(message.decision if isinstance(message, Decided) else None, reason, time.perf_counter() - started_s)
+        decision = None
+        try:
+            with np.errstate(all="ignore"):  # policies check their results
+                decision, reason = self._choose(observation)
+        except Exception as exc:  # noqa: BLE001  # whatever a policy raises, the request gets the fallback
+            reason = self._count_error(observation.model, exc)
+        else:
+            self._errors.append("")
+        return OwnDecision(decision, reason, time.perf_counter() - started_s)
+
+    def observe(self, request_id: int, outcome: Outcome) -> None:
+        """Keep an outcome for the chooser, which gets it before its next decision."""
+        if self._chooser is not None:
+            self._chooser.outcomes.append(replace(outcome, request_id=request_id))
+
+    def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
+        watch = self.fallback
+        if self._chooser is not None:
+            return self._chooser.decide(observation, watch.speeds), "policy"
+        if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
+            return watch(observation), "drift"
+        bundle = self._network.bundle
+        if bundle.manifest.cost_model is not watch.cost_model:
+            self._network = BundlePolicy(bundle.fitted(watch.cost_model))
+        return self._network.decide(observation), "policy"
+
+    def _count_error(self, model: str, error: Exception) -> Reason:
+        text = f"the policy for {model} fails: {error}"[:MAX_ERROR_CHARS]
+        if not any(self._errors):
+            log.warning("%s", text)
+        self._errors.append(text)
+        if isinstance(error, TimeoutError):
+            return "late_decision"
+        return "bad_decision" if isinstance(error, InvalidDecision) else "no_decision"
 
 
-@dataclass(frozen=True)
-class DeviceBundles:
-    """The sources of a device's policies: the releases of its controller, and a bundle of its own."""
+class PolicyLoader:
+    """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/protocol/policy.py)."""
 
-    bundle: Path | None = None
-    keys: Path | None = None
-    """Folder of the keyring; None if signatures do not matter."""
-    scenario: Scenario | None = None
-    """If given, a device without a bundle of its own makes the generalist for its first model, with this objective."""
-    allowance: Allowance = DEFAULT_ALLOWANCE
+    def __init__(self, config: NodeConfig, scenario: Scenario | None = None) -> None:
+        self._config = config
+        self._scenario = scenario
+        self._running = WeakValueDictionary[object, RunningPolicy]()
 
-    def load(self, files: Sequence[bytes], models: Sequence[Manifest], max_drift: float, *, is_trusted: bool) -> BundleOnDevice:
-        """As `PolicyStore.load`.  Raises InvalidBundle or InvalidProfile."""
-        if len(files) != len(BundleFiles._fields):
-            raise InvalidBundle(f"expected the {len(BundleFiles._fields)} files of a bundle, got {len(files)}")
-        return BundleOnDevice(self._verified(BundleFiles(*files), RECEIVED, models, is_trusted=is_trusted), max_drift)
+    def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> RunningPolicy:
+        """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
+        key = (chooser, *files, manifest.version, max_drift)
+        running = self._running.get(key) or self._start(open_policy(chooser, files), manifest, max_drift)
+        self._running[key] = running
+        return running
 
-    def own(self, models: Sequence[Manifest]) -> BundleOnDevice | None:
-        """The device's own bundle, else the generalist if it has a scenario.  Raises InvalidBundle or InvalidProfile.
+    def own(self, models: Sequence[Manifest]) -> dict[str, DevicePolicy]:
+        """The device's own bundle, else the generalist if it has a scenario.  Raises InvalidBundle or InvalidProfile."""
+        keys = self._config.signers_dir
+        if self._config.bundle:
+            bundle = load_bundle(Path(self._config.bundle), Keyring(keys).signers() if keys is not None else None)
+        elif self._scenario is not None:
+            bundle = generalist_for(manifest_profile(models[0]), self._scenario) if models else None
+        else:
+            return {}
+        return {one.model: self._start(ModelPolicy(bundle), one, MAX_DRIFT) for one in models[:1] if bundle is not None}
 
-        The generalist is made from the manifest alone, because a slow device would need minutes to test codecs on the model's examples.
-        """
-        if self.bundle is not None:
-            return BundleOnDevice(self._verified(read_bundle(self.bundle), self.bundle, models))
-        return BundleOnDevice(generalist_for(manifest_profile(models[0]), self.scenario)) if self.scenario is not None and models else None
+    def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float) -> RunningPolicy:
+        if policy.cost_model.model != manifest.model:
+            raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
+        policy.bundle.check_built(manifest)
+        catalogue = self._keep_allowed(policy.bundle.manifest.cost_model, manifest)
+        policy = policy._replace(bundle=policy.bundle.fitted(catalogue))
+        if not policy.chooser:
+            return RunningPolicy(policy, max_drift)
+        decisions = self._keep_allowed(policy.cost_model, manifest)
+        if policy.chooser in HEURISTICS:
+            return RunningPolicy(policy, max_drift, Chooser(policy.chooser, decisions, catalogue))
+        target = find_allowed(policy.chooser, self._config.allowed_policies)
+        return RunningPolicy(policy, max_drift, ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s))
 
-    def _verified(self, files: BundleFiles, path: Path, models: Sequence[Manifest], *, is_trusted: bool = False) -> Bundle:
-        ring = Keyring(self.keys) if self.keys is not None and not is_trusted else None
-        bundle = open_bundle(files, path, ring.signers() | ring.learners() if ring is not None else None)
-        if ring is not None:  # a learner is trusted for one scenario, which only the opened bundle tells
-            check_signature(files.manifest, files.signature, path, ring.signers() | ring.learners(bundle.manifest.provenance.scenario))
-        name = bundle.manifest.cost_model.model
-        manifest = next((manifest for manifest in models if manifest.model == name), None)
-        if manifest is None:
-            raise InvalidBundle(f"the bundle is for model {name!r}, but the device has {', '.join(one.model for one in models)}")
-        bundle.check_built(manifest)
-        return self._keep_allowed(bundle, manifest)
-
-    def _keep_allowed(self, bundle: Bundle, manifest: Manifest) -> Bundle:
-        """The network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
-        cost_model = bundle.manifest.cost_model
-        allowed = [decision for decision in cost_model.decisions if self.allowance.allows(manifest, decision)]
+    def _keep_allowed(self, cost_model: CostModel, manifest: Manifest) -> CostModel:
+        """A network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
+        allowed = [decision for decision in cost_model.decisions if self._config.allowance.allows(manifest, decision)]
         if len(allowed) == cost_model.num_decisions:
-            return bundle
+            return cost_model
         log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
-        return bundle.fitted(cost_model.restrict(allowed))
+        return cost_model.restrict(allowed)

@@ -6,8 +6,8 @@
     load                   time between two requests, against the shortest in training
 
 By default that range is wide (envs/simulation/variation.py), so a link that changes is no drift.
-Each is the median of the last seconds.  While one is beyond the limit, the queue price decides with the measured speeds of the tiers.
-It reads the links from each observation anyway.
+Each is the median of the last seconds.  While one is beyond the limit, the queue price decides in place of a bundle's network,
+with the measured speeds of the tiers.  It reads the links from each observation anyway.
 
 A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  Then a tier drifts only if it is not as
 fast as it says.  If the policy was trained for no particular links either, as the generalist, a latency is never beyond the limit.
@@ -28,6 +28,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
 from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, NodeTelemetry, Observation, Part, Tier
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
@@ -38,7 +39,7 @@ MAX_DRIFT = 2.0
 LEAST_SHARE = 0.02
 """Differences of durations below this share of the deadline are within every limit."""
 RETURN_SHARE = 0.7
-"""Drift ends when it is back within this share of the limit, so that the controller does not switch back and forth."""
+"""Drift ends when it is back within this share of the limit, so that the device does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median is of the samples of this time, but of at least and at most so many."""
 FOLLOW_S = 2.0
@@ -91,16 +92,16 @@ class _Samples:
 
 
 class DriftWatch:
-    """The drift of one device from one cost model, and the rule that decides during drift.  Other threads may read `drift` and `rule`."""
+    """The drift of one model on a device from its cost model, and the device's fallback: the queue price with the measured speeds."""
 
-    name = "queue-price"
-
-    def __init__(self, comparison: RequestComparer, limit: float = MAX_DRIFT, rule: QueuePrice | None = None) -> None:
-        """`rule`: the queue price of the same cost model, if there is one.  It takes a millisecond to make."""
-        self._comparison = comparison
-        self._model = self._given = comparison.cost_model
+    def __init__(self, cost_model: CostModel, limit: float = MAX_DRIFT) -> None:
+        """Raises InvalidProfile if every decision uses the edge."""
+        if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
+            raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
+        self._comparison = RequestComparer(cost_model)
+        self._model = self._given = cost_model
         self._nodes: Sequence[NodeTelemetry] = ()
-        self._speeds: dict[Tier, TierSpeed] = {}
+        self.speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
         self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
@@ -112,7 +113,7 @@ class DriftWatch:
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
         self._began_at_s: dict[Part, float] = {}
-        self.rule = rule or QueuePrice(self._model)
+        self.rule = QueuePrice(self._model)
         self.drift: tuple[Drift, ...] = ()
         """The parts with enough samples."""
         self.beyond: frozenset[Part] = frozenset()
@@ -129,11 +130,11 @@ class DriftWatch:
             return
         self._nodes = nodes
         reported = reported_speeds(nodes, self._given.model_version)
-        changed = [tier for tier, speed in reported.items() if speed != self._speeds.get(tier)]
+        changed = [tier for tier, speed in reported.items() if speed != self.speeds.get(tier)]
         if not changed:
             return
-        self._speeds |= reported
-        self._model = at_speeds(self._given, self._speeds)
+        self.speeds = self.speeds | reported
+        self._model = at_speeds(self._given, self.speeds)
         self._comparison = RequestComparer(self._model)
         for tier in changed:
             self._samples[tier] = _Samples()
@@ -174,12 +175,8 @@ class DriftWatch:
             self._slow_at_s = at_s
         return at_s - self._slow_at_s <= deadline_s
 
-    def note_arrivals(self, report: DeviceReport, at_s: float) -> None:
-        """Take in only the times at which the requests came.  The load is wrong without those of a report that is not read."""
-        self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins)
-
     def _read_load(self, report: DeviceReport, at_s: float) -> None:
-        self.note_arrivals(report, at_s)
+        self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins if origin.observation.model == self._model.model)
         if len(self._arrived_at_s) == NUM_ARRIVALS and self._model.shortest_gap_s:
             gap_s = (at_s - min(self._arrived_at_s)) / NUM_ARRIVALS
             self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)
@@ -193,7 +190,15 @@ class DriftWatch:
         is_beyond = is_large and matters
         if part in TIERS and self._model.speeds is not None:
             is_beyond = self._has_lasted(part, is_beyond)
-        return Drift(part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond)
+        if is_beyond != (part in self.beyond):
+            details = {"model": self._model.model, "part": part, **times._asdict()}
+            if is_beyond:
+                log_state("drift begins", details, "warning")
+            else:
+                log_state("drift ends", details)
+        return Drift(
+            model=self._model.model, part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond
+        )
 
     def _has_lasted(self, part: Part, is_beyond: bool) -> bool:
         """Whether a tier is still beyond the limit in requests that came after its node should have reported another speed."""
@@ -208,10 +213,7 @@ class DriftWatch:
         if any(abs(math.log(factors[tier] / self._factors[tier])) > (0.2 if self.beyond else 0.0) for tier in TIERS):
             self._factors, self.rule = factors, QueuePrice(self._model.slowed(factors))
 
-    def reset(self, seed: int) -> None:
-        """Does nothing, because measurements outlast episodes."""
-
-    def decide(self, observation: Observation) -> Decision:
+    def __call__(self, observation: Observation) -> Decision:
         """The rule's decision; during drift now and then one that measures an unused tier.  Raises NoDecision."""
         self._num_since_probe += 1
         if self.beyond and self._num_since_probe >= PROBE_EVERY:
@@ -251,17 +253,6 @@ def link_times(link: LinkView, trained: LinkRange, num_bytes: float, deadline_s:
 
 def _round_trip_s(link: LinkView, num_bytes: float) -> float:
     return 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
-
-
-def log_drift(device: str, before: frozenset[Part], watch: DriftWatch) -> list[str]:
-    """Log the parts that have crossed the limit, and return a sentence for each.  `before`: those that were beyond it."""
-    sentences = []
-    for drift in watch.drift:
-        if drift.is_beyond_limit != (drift.part in before):
-            text, level = ("drift begins", "warning") if drift.is_beyond_limit else ("drift ends", "info")
-            log_state(text, {"device": device, "part": drift.part, "expected_s": drift.expected_s, "measured_s": drift.measured_s}, level)
-            sentences.append(f"{text}: {drift.describe()} (seen by {device})")
-    return sentences
 
 
 def _typical_bytes(sizes: tuple[float, ...]) -> float:

@@ -18,6 +18,7 @@ from drlctl.envs.features.encoder import schema_of
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.serving.model_policy import ModelPolicy
 
 log = logging.getLogger(__name__)
 
@@ -48,13 +49,26 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
 
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines."""
+    return catalogue_for_any_machines(build_all_decisions(profile, scenario))
+
+
+def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
+    """The generalist for a reference profile, or a chooser with the generalist's catalogue and all allowed decisions."""
+    bundle = generalist_for(profile, scenario)
+    if not chooser:
+        return ModelPolicy(bundle)
+    return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
+
+
+def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
+    """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, within_profile(scenario, profile))
     every = msgspec.structs.replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
         if not any(name in find_techniques(profile, decision) for decision in useful):
             log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
-    return catalogue_for_any_machines(every.restrict(useful) if useful else every)
+    return every.restrict(useful) if useful else every
 
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:

@@ -24,7 +24,7 @@ from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.transport.local_link import LocalLink
-from drlctl.serving.device_policy import DeviceBundles
+from drlctl.serving.device_policy import PolicyLoader
 from drlctl.serving.fallback import queue_price_fallback
 from drlctl.serving.systemd import is_supervised, notifying
 
@@ -76,11 +76,9 @@ def serve(
         return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready)
 
 
-def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> DeviceBundles:
+def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> PolicyLoader:
     needs_generalist = (config.above or config.discover) and not config.cost_model and not config.takes_released_models
-    return DeviceBundles(
-        Path(config.bundle) if config.bundle else None, config.signers_dir, scenario if needs_generalist else None, config.allowance
-    )
+    return PolicyLoader(config, scenario if needs_generalist else None)
 
 
 def _fallback(config: NodeConfig) -> Fallback | None:

@@ -194,9 +194,9 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_policy_info",
         "gauge",
-        "Device that decides itself only: always 1; the label is the digest of its bundle",
-        {"digest": ()},
-        lambda report: [((report.policy.digest,), 1)] if report.policy is not None and report.policy.digest else (),
+        "Device only: always 1; the labels are a model and the digest of its policy",
+        {"model": (), "digest": ()},
+        lambda report: [(labels, 1) for labels in report.policy.digests.items()] if report.policy is not None else (),
     ),
     NodeMetric(
         "drlctl_device_controller_up",
@@ -208,9 +208,9 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_drift_ratio",
         "gauge",
-        "Device with a policy or `--cost-model` only: measured time over the time that its cost model expects",
-        {"part": PARTS},
-        lambda report: [((drift.part,), drift.ratio) for drift in report.drift],
+        "Device only: measured time over the time that a model's policy expects",
+        {"model": (), "part": PARTS},
+        lambda report: [((drift.model, drift.part), drift.ratio) for drift in report.drift],
     ),
     NodeMetric(
         "drlctl_device_latency_seconds",

@@ -164,8 +164,7 @@ def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -
 
 
 def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
-    """A line for each node and controller that a node does not use, because it has another version of a model."""
-    controllers = [report for report in processes.values() if isinstance(report, ControllerReport)]
+    """A line for each node that another does not use, because it has another version of a model."""
     for name, report in processes.items():
         if not isinstance(report, StatusReport) or not report.telemetry:
             continue
@@ -176,13 +175,6 @@ def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Si
             for model, version in own.items():
                 if versions.get(model, version) != version and version not in others:
                     yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
-        for controller in controllers if report.tier == "device" else ():
-            version = own.get(controller.model, "")
-            if version and controller.model_version not in ("", version):
-                yield (
-                    f"the controller decides for version {controller.model_version} of {controller.model}, but {name} has {version};"
-                    " give it a bundle that was trained for this version"
-                )
 
 
 def _unloaded(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
@@ -204,7 +196,7 @@ def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent])
 
 
 def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
-    """Drift from the controller's policy; without a controller, from the fallbacks of the devices."""
+    """The drift that devices have reported to the controller; without one, that of the devices that were asked."""
     controllers = [report.drift for report in processes.values() if isinstance(report, ControllerReport)]
     own = {name: report.drift for name, report in processes.items() if isinstance(report, StatusReport)}
     devices = [device for known in controllers or [own] for device in known.items()]

@@ -19,8 +19,6 @@ FEW_DEVICES = 4
 """More devices are shown in groups."""
 LABEL_CHARS = 24
 SHOWN_DECISIONS = 8
-SHOWN_DIGITS = 12
-"""First digits of a bundle's digest."""
 
 
 def print_status(status: SystemStatus, file: TextIO, since: str = "since the start") -> None:
@@ -212,10 +210,12 @@ def _quantile(numbers: Sequence[int], share: float) -> str:
 
 def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
     """The most frequent decisions, with their share of the requests and how many of them failed."""
+    has_models = len({one.model for one in decisions}) > 1
     total = Counter[tuple[str, ...]]()
     failed = Counter[tuple[str, ...]]()
     for one in decisions:
-        kind = (one.place, one.variant, str(one.exit), one.decided_by)
+        place = f"{one.model}: {one.place}" if has_models else one.place
+        kind = (place, one.variant, str(one.exit), one.decided_by)
         total[kind] += one.num_requests
         failed[kind] += one.num_requests if one.status != "ok" else 0
     shown = total.most_common(SHOWN_DECISIONS)
@@ -237,22 +237,15 @@ def _holdings(rollout: RolloutView) -> Grid:
 
 
 def _controllers(status: SystemStatus) -> list[str]:
-    """The bundles with which devices decide, then the controller with its bundle and its counts."""
-    policies = {name: node.policy.digest for name, node in status.nodes.items() if node.policy is not None and node.policy.digest}
-    lines = [
-        f"{label_of(names)}  {'decide themselves' if names[1:] else 'decides itself'}, with bundle {policies[names[0]][:SHOWN_DIGITS]}"
-        for names in grouped(policies, policies.get)
-    ]
+    """The controller with its release and its counts."""
+    lines = []
     for name, report in status.processes.items():
         if isinstance(report, ControllerReport):
-            digest = f" ({report.digest[:SHOWN_DIGITS]})" if report.digest else ""
-            lines.append(f"{name}  serves {report.bundle}{digest} for {report.model}")
             if report.rollout.present:
                 lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
             if report.num_devices > 1:
                 lines.append(f"{name}  follows {report.num_devices} devices")
             lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
-            lines += [f"{name}  its own answers: {_counts(report.answers)}"] if report.answers else []
             lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]
     if "controller" not in status.processes:
         lines.append("controller  none was asked; `decided by` shows who decides")

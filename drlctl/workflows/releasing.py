@@ -15,8 +15,11 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.serving.generalist import make_general_policy
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, Way, publish
-from drlctl.workflows.generalist import generalist_bundle, read_site_scenario
+from drlctl.workflows.generalist import list_picture_codecs, read_site_scenario
 
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
@@ -36,23 +39,27 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
     rollout: RolloutView
 
 
-def policy_for(site: Path, model_dirs: Sequence[Path], removed: Sequence[str] = ()) -> Bundle | None:
-    """The policy of a release of these models, if the operator names none.  `removed`: names of models that the site gives up.
+def choose_policies(site: Path, model_dirs: Sequence[Path], trained: Bundle | None = None) -> list[ModelPolicy]:
+    """The new policies of a release of these models: `trained` for its model, and one for each whose present policy does not fit.
 
-    None if the site's present policy still fits; else the generalist.  Raises InvalidConfig, UnknownModel and InvalidRelease.
+    That one keeps the model's chooser, or is the generalist.  Raises InvalidConfig, UnknownModel and InvalidRelease.
     """
     folder = ReleaseFolder(site)
     scenario = read_site_scenario(site)
-    for model_dir in model_dirs:
-        scenario.workload.allowance.check(load_manifest(model_dir))
-    if not (number := folder.present()):
-        return generalist_bundle(model_dirs[0], scenario) if model_dirs else None
-    decided = folder.bundle(folder.read(number).release).manifest.cost_model
+    present = folder.read(number).release if (number := folder.present()) else None
+    policies = [ModelPolicy(trained)] if trained is not None else []
     for model_dir in model_dirs:
         manifest = load_manifest(model_dir)
-        if manifest.model == decided.model and not decided.fits_version(manifest.version):
-            return generalist_bundle(model_dir, scenario)
-    return generalist_bundle(model_dirs[0], scenario) if model_dirs and decided.model in removed else None
+        scenario.workload.allowance.check(manifest)
+        if trained is not None and trained.manifest.cost_model.model == manifest.model:
+            continue
+        chooser = ""
+        if present is not None and manifest.model in present.policies:
+            if folder.policy(present, manifest.model).cost_model.fits_version(manifest.version):
+                continue
+            chooser = present.policies[manifest.model].chooser
+        policies.append(make_general_policy(reference_profile(model_dir, list_picture_codecs(scenario)), scenario, chooser))
+    return policies
 
 
 def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> tuple[Release, Order]:
@@ -70,7 +77,7 @@ def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> 
             f" `drlctl release {version.folder}` releases it all the same"
         )
     folders = [Path(version.folder)]
-    return publish(site, folders, policy_for(site, folders), way)
+    return publish(site, folders, choose_policies(site, folders), way)
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:

@@ -123,25 +123,28 @@ class LiveSystem:
 
     # ------------------------------------------------------------ System
 
-    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> SystemStep:
+    def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.
 
-        `controller`: address of a daemon that decides all requests; then use `wait` for the outcomes.
         `tau`: the rule that sets the job's tau, as in TrainingSystem.
         On a busy host the device's fallback may decide all requests before this process runs.  Then the episode starts again, at most
         MAX_STARTS times in all.
         """
         for _ in range(MAX_STARTS - 1):
-            step = self._begin(seed, controller, tau)
+            step = self._begin(seed, tau)
             all_missed = step.observation is None and any(outcome.decided_by == "fallback" for outcome in step.outcomes)
             if not all_missed:
                 return step
-        return self._begin(seed, controller, tau)
+        return self._begin(seed, tau)
 
-    def _begin(self, seed: int, controller: str | None, tau: TauSpec | None) -> SystemStep:
+    def play(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
+        """Run a whole episode in which the device's released policy decides, and return all outcomes."""
+        return self._begin(seed, tau, decides=False)
+
+    def _begin(self, seed: int, tau: TauSpec | None, *, decides: bool = True) -> SystemStep:
         if self._is_guest:
             self._drain()
-        start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, controller=controller or "", decides=not controller, is_guest=self._is_guest)
+        start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, decides=decides, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
             self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
@@ -153,7 +156,7 @@ class LiveSystem:
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
-        return self.wait() if controller is None else SystemStep(observation=None, outcomes=())
+        return self.wait()
 
     def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
         """Give the job's other clients the uplinks of this seed, so that all policies have the same ones."""

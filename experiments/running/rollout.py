@@ -20,37 +20,32 @@ from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
 
-class RemotePolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """A policy served at an endpoint.  The device sends it each request over the network, as in production."""
+class OnDevice(msgspec.Struct, frozen=True, kw_only=True):
+    """Stands for the policy of the device's release.  The device decides, as it does for applications."""
 
     name: str
-    endpoint: str
-    """Address of the daemon, `tcp://host:port`."""
+
+
+@runtime_checkable
+class ServingSystem(Protocol):
+    """A system whose device can have a released policy."""
+
+    def play(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
+        """Run a whole episode in which that policy decides, and return all outcomes.  `tau`: see TrainingSystem."""
 
 
 class WithTau(msgspec.Struct, frozen=True, kw_only=True):
     """A policy with a rule for tau of the training job.  Taus that the policy decides count only if `tau` is "decided" and `rule` None."""
 
     name: str
-    policy: Policy | RemotePolicy
+    policy: Policy | OnDevice
     tau: TauSpec
     rule: TauRule | None = None
-    """It decides the taus.  The policy must then be in this process."""
+    """It decides the taus."""
 
 
-EvaluatedPolicy = Policy | RemotePolicy | WithTau
-"""A policy in this process or in a daemon, possibly with a rule for tau."""
-
-
-@runtime_checkable
-class HostedSystem(System, Protocol):
-    """A system whose device can ask a controller over the network."""
-
-    def reset(self, seed: int, controller: str | None = None, tau: TauSpec | None = None) -> SystemStep:
-        """Start an episode.  With `controller`, the device asks that endpoint and steps have no observation.  `tau`: see TrainingSystem."""
-
-    def wait(self) -> SystemStep:
-        """Block until requests have ended.  A step without outcomes ends the episode."""
+EvaluatedPolicy = Policy | OnDevice | WithTau
+"""A policy, possibly with a rule for tau."""
 
 
 class TimedDecision(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +66,7 @@ class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):
     outcomes: tuple[Outcome, ...]
     """In the order they ended."""
     choices: dict[int, TimedDecision]
-    """By request id; empty for a remote policy."""
+    """By request id."""
     tau: TauSpec | None = None
     """The rule for tau of the training job, if the policy did not decide it."""
     job: JobReport | None = None
@@ -91,14 +86,14 @@ def run_episode(
     """Run one episode.  `device`: the index of the system's device, so that policies on several draw different random numbers.
 
     `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
-    Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, InvalidInput for a remote
-    policy on a system that does not support one, and what system and policy raise.
+    Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, and what
+    system and policy raise.
     """
     tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
     rule = policy.rule if isinstance(policy, WithTau) else None
     for own in (decider, rule, fallback):
-        if own is not None and not isinstance(own, RemotePolicy):
+        if own is not None and not isinstance(own, OnDevice):
             own.reset(device_seed(seed, device))
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
@@ -110,14 +105,12 @@ def run_episode(
                 decider.observe(outcome)
         if count is not None:
             count(len(outcomes))
-        if step.observation is not None:
+        if step.observation is not None and not isinstance(decider, OnDevice):
             choice = _choose(decider, fallback, step.observation)
             if rule is not None:
                 choice = _with_tau(choice, rule)
             choices[choice.observation.request_id] = choice
             step = system.execute(choice.decision)
-        elif isinstance(decider, RemotePolicy) and step.outcomes and len(outcomes) != num_requests:
-            step = _hosted(system).wait()
         else:
             step = None
     if num_requests is not None and len(outcomes) != num_requests:
@@ -186,31 +179,24 @@ class _CopyForEachDevice:
 
 def _for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
     """Policies that decide many requests at once have no memory, so all devices can use the same."""
-    return policy if isinstance(policy, RemotePolicy | WithTau) or is_batched(policy) else _CopyForEachDevice(policy, scenario)
+    return policy if isinstance(policy, OnDevice | WithTau) or is_batched(policy) else _CopyForEachDevice(policy, scenario)
 
 
-def is_batched(policy: Policy | RemotePolicy) -> bool:
+def is_batched(policy: Policy | OnDevice) -> bool:
     """Whether it is a BatchPolicy that needs no outcomes."""
     return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
 
 
-def _reset(system: System, policy: Policy | RemotePolicy, seed: int, tau: TauSpec | None) -> SystemStep:
-    if isinstance(policy, RemotePolicy):
-        hosted = _hosted(system)
-        rule = {} if tau is None else {"tau": tau}
-        step = hosted.reset(seed, controller=policy.endpoint, **rule)
-        return step if step.outcomes else hosted.wait()  # later, an empty step ends the episode
+def _reset(system: System, policy: Policy | OnDevice, seed: int, tau: TauSpec | None) -> SystemStep:
+    if isinstance(policy, OnDevice):
+        if not isinstance(system, ServingSystem):
+            raise InvalidInput(f"{type(system).__name__} has no released policy; run {policy.name} in this process")
+        return system.play(seed, tau)
     if tau is None:
         return system.reset(seed)
     if not isinstance(system, TrainingSystem):
         raise InvalidInput(f"{type(system).__name__} has no training job and no tau; run {policy.name} without a rule for tau")
     return system.reset(seed, tau=tau)
-
-
-def _hosted(system: object) -> HostedSystem:
-    if not isinstance(system, HostedSystem):
-        raise InvalidInput(f"{type(system).__name__} does not support remote policies; run the policy in this process")
-    return system
 
 
 def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
@@ -228,9 +214,7 @@ def _with_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
     return msgspec.structs.replace(choice, decision=msgspec.structs.replace(choice.decision, tau=tau))
 
 
-def _choose(policy: Policy | RemotePolicy, fallback: Policy | None, observation: Observation) -> TimedDecision:
-    if isinstance(policy, RemotePolicy):
-        raise SystemFailure(f"the device sent request {observation.request_id} here, expected it to ask {policy.endpoint}")
+def _choose(policy: Policy, fallback: Policy | None, observation: Observation) -> TimedDecision:
     started_s = time.perf_counter()
     stood_in = False
     try:

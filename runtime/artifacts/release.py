@@ -1,4 +1,4 @@
-"""A release: a signed document that names versions of models and a policy by the hashes of their files, and the edges that have moved."""
+"""A release: a signed document that names versions of models and their policies by the hashes of their files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.keys.identity import OwnKey, is_signed
 from drlctl.runtime.messages.common import AtLeastOne, Name, Version
 from drlctl.runtime.messages.edges import Address
-from drlctl.runtime.messages.releases import Author, Digest
+from drlctl.runtime.messages.releases import Digest
 
 _PURPOSE = b"drlctl release\n"
 """Prefix of the signed data, so that a signature of something else is not valid for a release."""
@@ -26,14 +26,14 @@ class ReleasedModel(msgspec.Struct, frozen=True, kw_only=True):
     manifest: StoredFile
 
 
-class ReleasedBundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A policy."""
+class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """The policy of one model (drlctl/serving/model_policy.py)."""
 
     digest: Digest
-    created_at: str
-    """As in the bundle's provenance."""
     files: tuple[StoredFile, ...]
-    """Its manifest, its weights and its signature, which may be empty."""
+    """Those of its bundle.  With a chooser, the cost model of all decisions follows."""
+    chooser: str = ""
+    """The name of a rule, class or agent that chooses in place of the bundle's network."""
 
 
 class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,10 +50,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """What the nodes of a site run."""
 
     number: AtLeastOne
-    author: Author
     models: tuple[ReleasedModel, ...]
     """Empty if the nodes have models of their own."""
-    bundle: ReleasedBundle
+    policies: dict[Name, ReleasedPolicy]
+    """By model."""
     moves: tuple[ReleasedMove, ...] = ()
 
     def moved_to(self, name: str, key: str) -> str | None:
@@ -66,11 +66,17 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         return {one.model: one.version for one in self.models}
 
     @property
+    def policy_files(self) -> list[StoredFile]:
+        """The files of all its policies."""
+        return [file for policy in self.policies.values() for file in policy.files]
+
+    @property
     def label(self) -> str:
-        """Its models with their versions, its policy, and its moves."""
+        """Its models with their versions, their policies, and its moves."""
         models = [f"{one.model} {one.version}" for one in self.models]
         moves = [f"{move.source} moved to {move.target}" for move in self.moves]
-        return ", ".join([*models, f"policy {self.bundle.digest[:12]}", *moves])
+        policies = [f"policy {policy.chooser or policy.digest[:12]} for {model}" for model, policy in self.policies.items()]
+        return ", ".join([*models, *policies, *moves])
 
 
 class StoredRelease(NamedTuple):

@@ -28,10 +28,9 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
 
-Role = Literal["client", "controller", "trainer", "peer", "learner", "edge", "operator", "invited"]
+Role = Literal["client", "controller", "trainer", "peer", "edge", "operator", "invited"]
 """`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs and measurements, and signs bundles.
 `peer`: a node, which passes requests and training messages on, and fetches models.
-`learner`: signs bundles for one scenario, which a controller tests before it uses them.
 `edge`: a node to which a device may send its requests, and with which an edge may exchange models and cached answers.
 `operator`: moves services between edges.
 `invited`: a token or a removed machine, which may only ask a controller to be admitted."""
@@ -48,8 +47,6 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """Empty if the key was revoked."""
     is_self: bool = False
     """Whether it is the key of this keyring, which may do everything."""
-    scenario: str = ""
-    """Of a learner: the name of the scenario for which it is trusted."""
     addresses: tuple[str, ...] = ()
     """Of a server in a site: where a node of the tier below finds it."""
 
@@ -103,10 +100,6 @@ class Keyring:
     def signers(self) -> frozenset[str]:
         """Public keys whose signatures on bundles are trusted: the own one, and those of trainers."""
         return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "trainer" in each.roles)})
-
-    def learners(self, scenario: str | None = None) -> frozenset[str]:
-        """Public keys of the learners that are trusted for the scenario of this name; None: for any."""
-        return frozenset(each.key for each in read_allowed(self.folder) if "learner" in each.roles and scenario in (None, each.scenario))
 
     def _current(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder, also of revoked keys."""
@@ -179,18 +172,16 @@ def read_allowed(folder: Path) -> tuple[Holder, ...]:
     return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig) if path.exists() else ()
 
 
-def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...], scenario: str = "") -> None:
+def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...]) -> None:
     """Allow a key to connect in these roles, in place of its earlier ones. Raises InvalidConfig for an invalid key or a name in use."""
     curve_key(key)
-    if ("learner" in roles) != bool(scenario):
-        raise InvalidConfig("a learner is trusted for one scenario: give --role learner and --scenario NAME together")
     if not name.strip():
         raise InvalidConfig("a key needs a name, by which `drlctl keys revoke` finds it")
     with locked(folder / ".lock"):
         others = [each for each in read_allowed(folder) if each.key != key]
         if any(each.name == name and each.roles for each in others):
             raise InvalidConfig(f"another key has the name {name!r}: revoke it, or give another name")
-        write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles, scenario=scenario)])
+        write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles)])
 
 
 def change_allowed(folder: Path, change: Callable[[tuple[Holder, ...]], Iterable[Holder]]) -> None:

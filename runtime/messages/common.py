@@ -19,20 +19,17 @@ Status = Literal["ok", "deadline", "overload", "peer_lost", "bad_input", "intern
 """`ok`, or the reason why a request failed."""
 
 DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
-"""`policy`: the learned policy, on the device. `controller`: the policy of a controller that was asked. `fallback`: a rule."""
+"""`policy`: that of the release. `controller`: the client of an episode, which was asked. `client`: it came with the request."""
 
 Reason = Literal[
     "policy",
     "drift",
-    "non_finite",
-    "unknown_model",
     "no_decision",
     "bad_decision",
     "peer_lost",
     "overdue",
-    "refused",
-    "late_controller",
-    "no_controller",
+    "late_decision",
+    "no_policy",
 ]
 """`policy`, or why a rule decided in its place. drlctl/serving/controller/metrics.py has the meanings."""
 

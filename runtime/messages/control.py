@@ -209,18 +209,9 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int
     pid: int
-    bundle: str
-    """Path of the policy or cost model with which it decides."""
-    digest: str
-    """Digest of the bundle; empty for a policy of the user's own."""
-    model: str
-    model_version: Version = ""
-    """The version of the model for which it decides; empty: any."""
     stopping: bool
     decisions: dict[str, int] = {}
     """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
-    answers: dict[str, int]
-    """The same for its answers to single questions, as in `drlctl_answers_total`."""
     troubles: dict[str, str] = {}
     """Name of a device -> `PolicyView.trouble`; of the first few devices that have one."""
     reload_error: str = ""

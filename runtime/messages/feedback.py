@@ -14,6 +14,7 @@ from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observati
 
 MAX_ENDED = 32
 """Most requests in a report. The controller answers nobody while it reads one."""
+MAX_DRIFTS = 32
 IDLE_PERIOD_S = 60.0
 """Time between two heartbeats, and two reports, of an idle device. Mobile networks forget silent connections after some minutes."""
 MAX_AMOUNT = 1e6
@@ -64,11 +65,38 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     """The first one, if the request was decided again."""
     reason: Reason
     digest: Digest = ""
-    """The bundle with which the device decided; empty if a controller was asked."""
+    """The policy that had the request; empty for none."""
     turn: Count | None = None
     """The number of the turn, if the request belongs to a trial."""
     age_s: Amount = 0.0
     """Time from the observation to the report."""
+
+
+class Drift(msgspec.Struct, frozen=True, kw_only=True):
+    """The time that a part takes now, and the time that the policy expects of it (drlctl/serving/drift.py)."""
+
+    part: Part
+    expected_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]
+    measured_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]
+    is_beyond_limit: bool = False
+    model: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
+
+    @property
+    def ratio(self) -> float:
+        """Measured time over expected time."""
+        return self.measured_s / self.expected_s
+
+    @property
+    def severity(self) -> tuple[bool, float]:
+        """A key for sorting: whether it is beyond the limit, and the factor between the two times."""
+        return self.is_beyond_limit, max(self.ratio, 1 / self.ratio)
+
+    def describe(self) -> str:
+        """The drift in words."""
+        if self.part == "load":
+            return f"a request comes every {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms for {self.model}"
+        subject = "a request" if self.part == "latency" else f"the {self.part}"
+        return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms for {self.model}"
 
 
 class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -88,29 +116,10 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     software: Software = ""
     release: ReleaseView = ReleaseView()
     routes: RouteReports = ()
+    drift: Annotated[tuple[Drift, ...], msgspec.Meta(max_length=MAX_DRIFTS)] = ()
+    """From the policies in use, the worst first."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:
         """Request id -> the origin of its decision."""
         return {origin.observation.request_id: origin for origin in self.origins}
-
-
-class Drift(msgspec.Struct, frozen=True, kw_only=True):
-    """The time that a part takes now, and the time that the policy expects of it (drlctl/serving/drift.py)."""
-
-    part: Part
-    expected_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]
-    measured_s: Amount
-    is_beyond_limit: bool = False
-
-    @property
-    def ratio(self) -> float:
-        """Measured time over expected time."""
-        return self.measured_s / self.expected_s
-
-    def describe(self) -> str:
-        """The drift in words."""
-        if self.part == "load":
-            return f"a request comes every {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms"
-        subject = "a request" if self.part == "latency" else f"the {self.part}"
-        return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms"

@@ -1,4 +1,4 @@
-"""Messages with which a controller gives releases to its nodes: versions of models, and the policy with which devices decide.
+"""Messages with which a controller gives releases to its nodes: versions of models, and the policies with which devices decide.
 
 node                               controller
   DeviceReport, NodeReport ──►
@@ -21,10 +21,9 @@ MAX_TURN_REQUESTS = 120
 """Most requests of a device in one turn of a trial. So a candidate does not go on deciding if the controller fails."""
 
 Digest = Annotated[str, msgspec.Meta(max_length=64)]
-"""The digest of a bundle; empty for none."""
+"""The digest of a policy; empty for none."""
 
 
-Author = Literal["operator", "learner"]
 Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
 
 
@@ -48,7 +47,7 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     """Controller to node: the releases that it should hold."""
 
     present: ReleaseRef | None = None
-    """None if the controller's policy is written in Python. The device then asks for each decision."""
+    """None before a node has heard from its controller."""
     candidate: ReleaseRef | None = None
     """A release that is being fetched or tested."""
     turn: TrialTurn | None = None
@@ -80,9 +79,9 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
     present: Count = 0
     """The number of the release in use; 0 for none."""
     label: str = ""
-    """Its models and its policy."""
+    """Its models and their policies."""
     candidate: Count = 0
-    phase: Literal["none", "fetching", "shadow", "trial"] = "none"
+    phase: Literal["none", "fetching", "trial"] = "none"
     """That of the candidate."""
     news: str = ""
     """How far the candidate is, or what became of the last one, as a sentence."""
@@ -106,22 +105,23 @@ def is_behind(node: NodeReport, present: int, candidate: int) -> bool:
 class PolicyView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How a device gets its decisions."""
 
-    digest: Digest = ""
-    """The bundle with which it decides itself."""
+    digests: dict[Name, Digest] = {}
+    """Model -> its policy.  Reports to the controller leave it out."""
     error: Error = ""
     """As in ReleaseView."""
-    controller: Literal["none", "connected", "unreachable", "too late"] = "none"
-    """`too late`: the device needs the controller's decisions, but no longer waits for them."""
+    controller: Literal["none", "connected", "unreachable"] = "none"
+    failure: Error = ""
+    """Why a policy in use has lately given no valid decisions; empty if none has failed."""
 
     @property
     def trouble(self) -> str:
         """What is wrong, as the rest of a sentence that begins with the device's name; empty if nothing is."""
         if self.error:
             return f"cannot use its controller's release: {self.error}"
-        if self.controller == "too late":
-            return "gets its controller's decisions too late, so its fallback decides: serve a bundle, or raise topology.decision_budget_s"
+        if self.failure:
+            return f"decides with its fallback, because {self.failure}"
         if self.controller == "unreachable":
-            return f"does not reach its controller, and decides with {f'bundle {self.digest[:12]}' if self.digest else 'its fallback'}"
+            return "does not reach its controller, and goes on deciding"
         return ""
 
 

@@ -68,8 +68,6 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     )
     if config.tier != "device":
         return ServerMachine(node, equipment.trusts, config.controller)
-    if equipment.fallback is not None:
-        equipment.fallback.check_version(next(iter(node.models)))
     link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing_in_force != "home" else None
     edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to) if node.peers.up else None
     return DeviceMachine(

@@ -56,6 +56,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
     allowance: Allowance = DEFAULT_ALLOWANCE
     """Device only: the losses that its policies, its fallback and its hedges may cause."""
+    allowed_policies: tuple[str, ...] = ()
+    """Device only: the classes and agents that a release may name (drlctl/serving/choosers.py)."""
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""

@@ -39,11 +39,11 @@ def equipment_of(
     batching = config.topology.tier(config.tier).batching
     copied = first.models if first is not None else ()
     models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)
-    own = policies.own(provision.models) if policies is not None else None
+    own = policies.own(provision.models) if policies is not None else {}
     fractions = {one.key: one.fixed_fractions for one in copied}
     release = HeldRelease(None, models.in_use, own)
     if first is not None:
-        release = HeldRelease(first.ref, models.in_use, first.policy, first.moved_to)
+        release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to)
     return Equipment(
         models=models,
         fixed_fractions=fractions or {name: fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
@@ -31,8 +31,8 @@ class HeldRelease:
     ref: ReleaseRef | None
     """None for the node's own models and policy."""
     models: Mapping[str, HostedModel]
-    policy: DevicePolicy | None = None
-    """None on edges and clouds."""
+    policies: Mapping[str, DevicePolicy] = field(default_factory=dict)
+    """By model; empty on edges and clouds."""
     moved_to: str | None = None
     """The address to which this edge sends its devices."""
 
@@ -115,7 +115,7 @@ class Releases:
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
-        wanted.held = None if error else HeldRelease(event.ref, models, event.policy, event.moved_to)
+        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
         wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
@@ -133,22 +133,14 @@ class Releases:
 
     def _swap(self, at_s: float) -> list[Instruction]:
         ref = self.rollout.present
-        if ref == self.present.ref and (ref is not None or not self.is_connected or self.present.policy is None):
-            return []
-        release = self._wanted[ref].held if ref is not None else HeldRelease(None, self.present.models)
-        if release is None:
+        if ref is None or ref == self.present.ref or (release := self._wanted[ref].held) is None:
             return []
         self._retire(self.present, at_s)
         if release.models != self.present.models:
             self._use(release.models.values())
         self.present = release
-        if ref is None:
-            return [KeepRelease(ref=None), Note(text="the device asks its controller for each decision")]
         versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
-        details: dict[str, str | float] = {"release": ref.number, "models": versions}
-        if release.policy is not None:
-            details["digest"] = release.policy.digest[:12]
-        return [KeepRelease(ref=ref), Note(text="the node uses a release", details=details)]
+        return [KeepRelease(ref=ref), Note(text="the node uses a release", details={"release": ref.number, "models": versions})]
 
     def _retire(self, release: HeldRelease, at_s: float) -> None:
         self._former = release

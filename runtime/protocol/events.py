@@ -174,7 +174,8 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     models: tuple[ModelCopied, ...] = ()
     """Empty on a node with models of its own."""
-    policy: DevicePolicy | None = None
+    policies: dict[str, DevicePolicy] = {}
+    """By model; empty on edges and clouds."""
     moved_to: str | None = None
     """As in Offer."""
     error: str = ""

@@ -69,7 +69,6 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "controller": (StatusQuery,),
     "trainer": (*_JOBS, *_PARTS, Measure, StatusQuery, ManifestQuery),
-    "learner": (StatusQuery,),
     "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
     "edge": (CacheQuery, OfferQuery),
     "operator": (TakeOver, DevicesQuery, OfferQuery, StatusQuery),

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Reason
+from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
 
 
 class Fallback(Protocol):
@@ -14,9 +14,6 @@ class Fallback(Protocol):
 
     def __call__(self, observation: Observation) -> Decision:
         """Decide one request."""
-
-    def check_version(self, manifest: Manifest) -> None:
-        """Raise InvalidInput if the rule was made for another version of the model."""
 
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
         """Predict with the speeds of these nodes, if the rule's cost model is made for that. It is quick if they have not changed."""
@@ -39,10 +36,13 @@ class OwnDecision(NamedTuple):
 
 
 class DevicePolicy(Protocol):
-    """A learned policy for one model."""
+    """The policy of one model."""
 
     digest: str
-    model: str
+
+    @property
+    def failure(self) -> str:
+        """As in PolicyView."""
 
     @property
     def fallback(self) -> Fallback:
@@ -51,15 +51,15 @@ class DevicePolicy(Protocol):
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
 
+    def observe(self, request_id: int, outcome: Outcome) -> None:
+        """Take in the outcome of the request whose observation had this id. Raises nothing."""
+
 
 class PolicyStore(Protocol):
     """Verifies a device's policies. That is slow, so another thread does it."""
 
-    def load(self, files: Sequence[bytes], models: Sequence[Manifest], max_drift: float, *, is_trusted: bool) -> DevicePolicy:
-        """The policy in the files of a bundle. Raises DrlctlError unless it is intact, trusted, and made for one of the models.
+    def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> DevicePolicy:
+        """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model."""
 
-        `is_trusted`: whether a trusted key has signed a release with these files.
-        """
-
-    def own(self, models: Sequence[Manifest]) -> DevicePolicy | None:
-        """The policy in the device's configuration, if there is one. Raises DrlctlError if the device cannot use it."""
+    def own(self, models: Sequence[Manifest]) -> dict[str, DevicePolicy]:
+        """The policy in the device's configuration, if any, by its model. Raises DrlctlError if the device cannot use it."""

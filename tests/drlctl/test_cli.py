@@ -27,7 +27,7 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "profile", "train", "adapt", "fit", "up", "init", "join", "token", "remove", "release", "rollback", "status",
+    "demo", "doctor", "profile", "train", "fit", "up", "init", "join", "token", "remove", "release", "rollback", "status",
     "infer", "frigate", "node", "serve", "keys", "move", "evaluate", "report", "study", "models",
 )  # fmt: skip
 

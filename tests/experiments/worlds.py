@@ -10,6 +10,7 @@ from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.scenario import EvaluationConfig, Scenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import WorkloadConfig, draw_requests
+from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Breakdown, Decision, LinkView, NodeView, Observation, Outcome, TauSpec
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
@@ -43,15 +44,15 @@ def toy_scenario(num_requests: int = 60, seeds: tuple[int, ...] = (1, 2, 3)) -> 
 class QueueSystem:
     """Two FIFO queues and links with fixed delays; `scale` multiplies all times."""
 
-    def __init__(self, scenario: Scenario, scale: float = 1.0, controllers: Mapping[str, Policy] | None = None) -> None:
+    def __init__(self, scenario: Scenario, scale: float = 1.0, released: Policy | None = None) -> None:
         self._scenario = scenario
         self._scale = scale
-        self._controllers = controllers or {}
-        self._controller: Policy | None = None
+        self._released = released
+        self._plays = False
         self.num_closed = 0
 
-    def reset(self, seed: int, controller: str | None = None) -> SystemStep:
-        """Start with empty queues.  With `controller`, the constructor's policy decides as a remote one."""
+    def reset(self, seed: int) -> SystemStep:
+        """Start with empty queues."""
         self._requests = draw_requests(self._scenario.workload, seed, NUM_EXAMPLES)
         self._rng = np.random.default_rng([seed, 5])
         self._luck = self._rng.random(len(self._requests.arrival_s))
@@ -59,10 +60,6 @@ class QueueSystem:
         self._pending: list[tuple[float, Outcome]] = []
         self._next = 0
         self._seed = seed
-        self._controller = self._controllers[controller] if controller is not None else None
-        if self._controller is not None:
-            self._controller.reset(seed)
-            return SystemStep(observation=None, outcomes=())
         return SystemStep(observation=self._observe(), outcomes=())
 
     def execute(self, decision: Decision) -> SystemStep:
@@ -72,15 +69,11 @@ class QueueSystem:
             return SystemStep(observation=self._observe(), outcomes=self._ended(float(self._requests.arrival_s[self._next])))
         return SystemStep(observation=None, outcomes=self._ended(float("inf")))
 
-    def wait(self) -> SystemStep:
-        """Let the remote policy decide one request."""
-        assert self._controller is not None
-        outcomes: tuple[Outcome, ...] = ()
-        while not outcomes and (self._next < len(self._requests.arrival_s) or self._pending):
-            if self._next < len(self._requests.arrival_s):
-                self._run(self._controller.decide(self._observe()))
-            now_s = float(self._requests.arrival_s[self._next]) if self._next < len(self._requests.arrival_s) else float("inf")
-            outcomes = self._ended(now_s)
+    def play(self, seed: int, tau: object = None) -> SystemStep:
+        """Run an episode with the released policy."""
+        self._plays = True
+        outcomes = run_episode(self, self._released, seed).outcomes
+        self._plays = False
         return SystemStep(observation=None, outcomes=outcomes)
 
     def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
@@ -132,13 +125,13 @@ class QueueSystem:
             queue_s=(queue_s[0], queue_s[1], queue_s[2]),
             compute_s=(compute_s[0], compute_s[1], compute_s[2]),
             transfer_s=(transfer_s[0], transfer_s[1]),
-            decision_s=0.001 if self._controller is not None else 0.0,
+            decision_s=0.001 if self._plays else 0.0,
         )
         outcome = Outcome(
             request_id=request_id,
             status="deadline" if late else "ok",
             decision=decision,
-            decided_by="controller" if self._controller is not None else "client",
+            decided_by="policy" if self._plays else "client",
             latency_s=deadline_s if late else latency_s,
             deadline_s=deadline_s,
             breakdown=breakdown,

@@ -87,9 +87,6 @@ class FixedFallback:
     def __call__(self, observation: Observation) -> Decision:
         return self._decide(observation)
 
-    def check_version(self, manifest: Manifest) -> None:
-        return None
-
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
         return None
 
@@ -126,7 +123,8 @@ def device_of(
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
     of_node = {name: options.pop(name) for name in ("cache",) if name in options}
-    release = options.pop("release", None) or HeldRelease(None, models.in_use, options.pop("policy", None))
+    policy = options.pop("policy", None)
+    release = options.pop("release", None) or HeldRelease(None, models.in_use, dict.fromkeys(models.in_use, policy) if policy else {})
     node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
         max_in_flight=max_in_flight,

@@ -23,18 +23,12 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """HOST:PORT of the status pages; empty for none."""
     keys: Path | None = None
     """Folder of a keyring.  The daemon then answers only nodes whose keys are allowed there, as peers, and /status needs the token."""
-    older: bool = False
-    """Whether the first bundle may be older than one that was in use before.  Matters only with keys."""
     certificate: Path | None = None
     """PEM file with a certificate and its private key, for HTTPS."""
     insecure: bool = False
     """Whether `listen` and `http` may be addresses that other hosts can reach without keys."""
-    cost_models: tuple[Path, ...] = ()
-    """JSON files: cost models of other models than the bundle's, for which the queue price decides."""
     max_drift: float = MAX_DRIFT
     """Factor between measured and expected times from which the corrected queue price decides (drlctl/serving/drift.py)."""
-    learning: Path | None = None
-    """Folder that is shared with a learner (drlctl/serving/controller/recorder.py); None: that of the site, if any."""
     grace_s: float = 10.0
     """Longest time from SIGTERM to the exit.  Source: a third of Kubernetes' termination grace period."""
     exit_with_parent: bool = False

@@ -1,13 +1,13 @@
 """The controller daemon: sockets, signals and HTTP around `Supervisor`.
 
-    one thread    poll > up to BATCH messages, each: decode, read or decide, answer > tell the nodes of a change > poll
-    each second   look for an order of the operator, and for a new bundle of the learner; save the state of the rollout
+    one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a change > poll
+    each second   look for an order of the operator; save the state of the rollout
     SIGHUP        make a release of the served bundle
     two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
     SIGTERM       reports not ready, answers queued messages, and stops when there are no more, or after the grace period
     again         stops at once
 
-Signal handlers only set a flag and wake the loop.  Requests are not logged; they are recorded only for a learner.
+Signal handlers only set a flag and wake the loop.
 """
 
 from __future__ import annotations
@@ -20,21 +20,16 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from types import FrameType
 
 import msgspec
 import numpy as np
 
-from drlctl.agents.policy import Policy
-from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
+from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
@@ -43,7 +38,6 @@ from drlctl.runtime.messages import (
     MembershipQuery,
     Message,
     NodeReport,
-    Observation,
     Ping,
     Pong,
     Refused,
@@ -65,7 +59,6 @@ from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.summary import troubles_of, with_devices
 from drlctl.serving.controller.supervisor import Supervisor
-from drlctl.serving.fallback import load_cost_model
 from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.members import has_members
 from drlctl.serving.site.registry import Registry
@@ -97,32 +90,21 @@ STRANGER_BYTES = 24 << 20
 class Daemon:
     """One controller process."""
 
-    def __init__(self, config: DaemonConfig, make_policy: Callable[[CostModel], Policy] | None = None) -> None:
-        """`make_policy`: makes a policy of the user's own, which decides with the cost model of `config.bundle`.
-
-        Raises InvalidBundle, InvalidProfile or InvalidRelease before anything is bound.
-        """
-        if make_policy is not None and config.learning is not None:
-            raise InvalidConfig("a learner improves a trained bundle: give either --policy or --learning")
-        if make_policy is not None and config.site is not None:
-            raise InvalidConfig("the releases of a site have bundles: give either --policy or --site")
-        if config.site is not None and config.learning is None:
-            config = msgspec.structs.replace(config, learning=measured_dir(config.site))
+    def __init__(self, config: DaemonConfig) -> None:
+        """Raises InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
         self._config = config
         self._page = ""
         self.metrics = Metrics(self.ready)
-        signers = Keyring(config.keys).signers() if config.keys is not None else None
-        others = [load_cost_model(path, signers) for path in config.cost_models]
         self._registry = Registry(config.site) if config.site is not None and has_members(config.site) else None
-        self._recorder = Recorder(config.learning, is_needed=config.site is None) if config.learning is not None else None
-        self._source = ReleaseSource(config.bundle, config.site, config.learning, config.keys, older=config.older, make_policy=make_policy)
-        self._supervisor = Supervisor(self._source.first, self.metrics, others, config.max_drift, self._recorder)
+        self._recorder = Recorder(measured_dir(config.site)) if config.site is not None else None
+        self._source = ReleaseSource(config.bundle, config.site, config.keys)
+        self._supervisor = Supervisor(self._source.first, self.metrics, config.max_drift, self._recorder)
         self._rollout = self._supervisor.rollout()
         """As the nodes were last told."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._waker = Waker()
-        self._releases = ReleaseKeeper(self._source, self._supervisor, self.metrics, self._waker.wake, config.learning is not None)
+        self._releases = ReleaseKeeper(self._source, self._supervisor, self.metrics, self._waker.wake)
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._reload_wanted = False
         self._stop_at_s: float | None = None
@@ -150,12 +132,12 @@ class Daemon:
             parent = Descriptor(0) if self._config.exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
-            announce({"ready": True, "address": router.address, "http": http.address if http else None, **self._identity()})
+            announce({"ready": True, "address": router.address, "http": http.address if http else None, "policies": self._list_policies()})
             stack.enter_context(notifying(self))
             gc.collect()
             gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
             self._loop(router, poller, parent)
-            log.info("stopped after %s", self.metrics.decisions.totals() or self.metrics.answers.totals() or "no request")
+            log.info("stopped after %s", self.metrics.decisions.totals() or "no request")
         return 0
 
     # ------------------------------------------------------------ status pages
@@ -174,10 +156,9 @@ class Daemon:
             "ready": self.ready(),
             "live": self.live(),
             "pid": os.getpid(),
-            **self._identity(),
+            "policies": self._list_policies(),
             "last_reload": self._releases.last_reload,
             "decisions": self.metrics.decisions.totals(),
-            "answers": self.metrics.answers.totals(),
             "troubles": troubles_of(self._supervisor, self._registry),
             "limits": self.metrics.limits.sentences(time.monotonic()),
             "drift": msgspec.to_builtins(self._supervisor.drift),
@@ -188,13 +169,7 @@ class Daemon:
 
     def exposition(self) -> bytes:
         """The content of /metrics."""
-        identity = self._identity()
-        self.metrics.bundle(
-            Path(identity["bundle"]).name,
-            identity["model"],
-            identity["digest"],
-            decisions_digest(self._supervisor.loaded.cost_model.decisions),
-        )
+        self.metrics.set_policies(self._list_policies())
         self.metrics.drift(self._supervisor.drift.values())
         self.metrics.troubled.set(len(troubles_of(self._supervisor, self._registry)))
         return self.metrics.exposition()
@@ -267,7 +242,7 @@ class Daemon:
             return
         except MalformedMessage:
             self.metrics.malformed.inc()
-            return  # without a request id there is no answer, and the device times out
+            return  # without a request id there is no answer
         sender = Sender(peer, router.sender)
         holder = router.sender
         if self._registry is not None and holder is not None and isinstance(message, JoinQuery | MembershipQuery):
@@ -280,13 +255,6 @@ class Daemon:
             self._send(router, peer, self._report(message.request_id))
         elif router.sender is not None and "peer" not in router.sender.roles:
             self._refuse(router, peer, message, f"{router.sender.name} needs the role peer here: see `drlctl keys allow`")
-        elif isinstance(message, Observation) and not payload.specs:
-            started_s = time.perf_counter()
-            self._heard_at_s = self._ticked_at_s
-            answer = self._supervisor.answer(sender, message)
-            decided_s = time.perf_counter() - started_s
-            self._send(router, peer, answer.message)
-            self.metrics.answered(answer.by, answer.reason, decided_s)  # after the answer, so that the device does not wait for it
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
             self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
@@ -301,13 +269,13 @@ class Daemon:
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
-            text = f"a controller answers an Observation without tensors, got {type(message).__name__} with {len(payload.specs)}"
+            text = f"a controller takes reports and queries without tensors, got {type(message).__name__} with {len(payload.specs)}"
             self._refuse(router, peer, message, text)
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:
             self._supervisor.read(sender, report, self._ticked_at_s, is_behind=self._ticked_at_s - self._caught_up_at_s > BEHIND_S)
-        except Exception:  # whatever a report causes, decisions go on
+        except Exception:  # whatever a report causes, the controller goes on
             self.metrics.malformed.inc()
             log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
@@ -324,17 +292,11 @@ class Daemon:
             self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
-        identity = self._identity()
         own = ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
-            bundle=identity["bundle"],
-            digest=identity["digest"],
-            model=identity["model"],
-            model_version=self._supervisor.loaded.cost_model.model_version,
             stopping=self._stop_at_s is not None,
             decisions=self.metrics.decisions.totals(),
-            answers=self.metrics.answers.totals(),
             reload_error=(self._releases.last_reload or {}).get("error", ""),
             page=self._page,
             software=SOFTWARE_VERSION,
@@ -385,11 +347,8 @@ class Daemon:
             self._stop_at_s = time.monotonic()
             self._waker.wake()
 
-    def _identity(self) -> dict[str, str]:
-        loaded = self._supervisor.loaded
-        is_learners = loaded.stored is not None and loaded.stored.release.author == "learner"
-        path = self._config.site or (self._source.folder.path if is_learners else self._config.bundle)
-        return {"bundle": str(path), "digest": loaded.digest, "model": loaded.cost_model.model}
+    def _list_policies(self) -> dict[str, str]:
+        return {model: policy.digest for model, policy in self._supervisor.loaded.policies.items()}
 
 
 def _for_others(address: str) -> str:

@@ -11,9 +11,9 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.messages import DecisionOrigin, Ended
-from drlctl.serving.decisions import LoadedPolicy
+from drlctl.envs.cost.speeds import TierSpeed
+from drlctl.runtime.messages import DecisionOrigin, Drift, Ended, Tier
+from drlctl.serving.model_policy import ModelPolicy
 
 RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
@@ -28,9 +28,10 @@ T = TypeVar("T")
 class DecisionBasis(NamedTuple):
     """The policy that had a request, with all that is needed to explain its decision."""
 
-    loaded: LoadedPolicy
-    cost_model: CostModel
-    """The policy's own; during drift with the measured speeds."""
+    policy: ModelPolicy
+    speeds: dict[Tier, TierSpeed]
+    drift: tuple[Drift, ...]
+    """Of all models of the device."""
 
 
 class Request(NamedTuple):

@@ -1,21 +1,17 @@
-"""The folder of recorded requests, from which `drlctl train --site` and the learner fit the simulator.
+"""The folder of recorded requests, from which `drlctl train --site` fits the simulator.
 
-requests/NAME.jsonl    one line for each ended request of a device: observation, speeds, decision and outcome; no inputs and no answers
-requests/NAME.old      the lines before
-candidate/             the bundle that the learner offers
+requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and outcome; no inputs and no answers
+requests/MODEL/DEVICE.old      the lines before
 
-Each device has its own files and its own room in the queue to the disk.  So a device that reports much pushes out only its own requests.
+Each device has its own files for each model, and its own room in the queue to the disk.  So many requests push out only their own kind.
 """
 
 from __future__ import annotations
 
-import errno
 import hashlib
-import heapq
 import logging
 import os
 import re
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -32,7 +28,6 @@ from drlctl.runtime.messages import Ended, Observation, Tier
 log = logging.getLogger(__name__)
 
 REQUESTS_NAME = "requests"
-CANDIDATE_NAME = "candidate"
 NEW, OLD = ".jsonl", ".old"
 MAX_FILE_BYTES = 8 << 20
 MAX_RECORDED_DEVICES = 16
@@ -57,9 +52,7 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
     digest: str
-    """Digest of the bundle in use."""
-    in_rollout: bool
-    """Whether the controller was testing a candidate."""
+    """Digest of the policy that had the request."""
     ended: Ended
     cost: float
 
@@ -67,18 +60,14 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
 class Recorder:
     """Appends requests in a thread of its own.  If the disk is slow or full, it drops them."""
 
-    def __init__(self, folder: Path, *, is_needed: bool = True) -> None:
-        """With `is_needed`, raises OSError if the folder cannot be written now."""
+    def __init__(self, folder: Path) -> None:
         self._folder = folder / REQUESTS_NAME
-        if is_needed:
-            _requests_in(folder).mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=self._folder).close()
         self._num_waiting = Counter[str]()
         self._counting = threading.Lock()
         self._thread: JobThread[Sequence[Recorded], None] = JobThread("recorder", self._write, lambda: None)
         self._is_failing = False
-        self._left_out: set[str] = set()
-        """Devices for which there was no room.  They are tried again at `_retry_at_s`."""
+        self._left_out: set[tuple[str, str]] = set()
+        """Devices and models for which there was no room.  They are tried again at `_retry_at_s`."""
         self._retry_at_s = 0.0
 
     def add(self, requests: Sequence[Recorded]) -> None:
@@ -86,7 +75,8 @@ class Recorder:
         if time.monotonic() >= self._retry_at_s:
             self._retry_at_s = time.monotonic() + RETRY_S
             self._left_out.clear()
-        if not requests or requests[0].device in self._left_out:
+        requests = [one for one in requests if (one.device, one.observation.model) not in self._left_out]
+        if not requests:
             return
         with self._counting:
             if self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE and self._num_waiting.total() < MAX_WAITING:
@@ -102,7 +92,8 @@ class Recorder:
         with self._counting:
             self._num_waiting -= Counter([device])
         try:
-            self._append(_requests_in(self._folder.parent) / (_file_name(device) + NEW), requests)
+            for model in {one.observation.model for one in requests}:
+                self._append(device, model, [one for one in requests if one.observation.model == model])
         except OSError as exc:
             if not self._is_failing:
                 log.warning("requests are not recorded, because %s cannot be written: %s", self._folder, exc.strerror)
@@ -110,9 +101,10 @@ class Recorder:
         else:
             self._is_failing = False
 
-    def _append(self, path: Path, requests: Sequence[Recorded]) -> None:
-        if not path.exists() and not self._make_room():
-            self._left_out.add(requests[0].device)
+    def _append(self, device: str, model: str, requests: Sequence[Recorded]) -> None:
+        path = self._folder / _file_name(model) / (_file_name(device) + NEW)
+        if not path.exists() and not self._make_room(path.parent):
+            self._left_out.add((device, model))
             return
         with open_regular(path, "ab") as file:
             file.write(msgspec.json.Encoder().encode_lines(requests))
@@ -121,10 +113,10 @@ class Recorder:
             path.replace(path.with_suffix(OLD))
             open_regular(path, "ab").close()
 
-    def _make_room(self) -> bool:
+    def _make_room(self, folder: Path) -> bool:
         """Whether there is room for the files of one more device."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        written = {path: path.lstat().st_mtime for path in self._folder.glob(f"*{NEW}")}
+        folder.mkdir(parents=True, exist_ok=True)
+        written = {path: path.lstat().st_mtime for path in folder.glob(f"*{NEW}")}
         if len(written) < MAX_RECORDED_DEVICES:
             return True
         oldest = min(written, key=written.__getitem__)
@@ -135,28 +127,15 @@ class Recorder:
         return True
 
 
-def _requests_in(folder: Path) -> Path:
-    """Raises OSError for a symbolic link, with which a learner could make the controller write elsewhere."""
-    path = folder / REQUESTS_NAME
-    if path.is_symlink():
-        raise OSError(errno.ELOOP, "symbolic links are not followed here", str(path))
-    return path
+def _file_name(name: str) -> str:
+    """A device or a model may have any name."""
+    return f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:40]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 
-def _file_name(device: str) -> str:
-    """A device may have any name."""
-    return f"{re.sub(r'[^A-Za-z0-9_-]', '_', device)[:40]}-{hashlib.sha256(device.encode()).hexdigest()[:8]}"
-
-
-def read_by_device(folder: Path, number: int) -> list[list[Recorded]]:
-    """The last `number` requests of each device that has any, the oldest first.  Damaged lines are skipped.  Raises OSError."""
-    found = (_last_requests(path, number) for path in sorted(_requests_in(folder).glob(f"*{NEW}")))
+def read_by_device(folder: Path, model: str, number: int) -> list[list[Recorded]]:
+    """The last `number` requests for a model of each device that has any, the oldest first.  Damaged lines are skipped.  Raises OSError."""
+    found = (_last_requests(path, number) for path in sorted((folder / REQUESTS_NAME / _file_name(model)).glob(f"*{NEW}")))
     return [requests for requests in found if requests]
-
-
-def read_recorded(folder: Path, number: int) -> list[Recorded]:
-    """The last `number` requests of all devices together, as in `read_by_device`."""
-    return list(heapq.merge(*read_by_device(folder, number), key=lambda request: request.at_s))[-number:]
 
 
 def _last_requests(path: Path, number: int) -> list[Recorded]:

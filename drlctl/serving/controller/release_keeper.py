@@ -27,15 +27,12 @@ class _Job(NamedTuple):
 
 
 class ReleaseKeeper:
-    """One thread calls the methods.  Another one loads, and calls `wake` when `take_loaded` is due.  `has_learner`: look for bundles."""
+    """One thread calls the methods.  Another one loads, and calls `wake` when `take_loaded` is due."""
 
-    def __init__(
-        self, source: ReleaseSource, supervisor: Supervisor, metrics: Metrics, wake: Callable[[], None], has_learner: bool
-    ) -> None:
+    def __init__(self, source: ReleaseSource, supervisor: Supervisor, metrics: Metrics, wake: Callable[[], None]) -> None:
         self._source = source
         self._supervisor = supervisor
         self._metrics = metrics
-        self._has_learner = has_learner
         self._thread = JobThread("releases", _load, wake)
         self._seen_id = self._taken_id = source.state.order_id
         """Of the last order that was read, and of the last one that the supervisor has."""
@@ -56,7 +53,7 @@ class ReleaseKeeper:
         self._thread.submit(_Job(self._source.reloaded, "the new bundle", is_reload=True))
 
     def check(self) -> None:
-        """Look for a new order, and for a new bundle of the learner."""
+        """Look for a new order."""
         try:
             order = self._source.folder.last_order()
         except InvalidRelease as exc:
@@ -65,8 +62,6 @@ class ReleaseKeeper:
         if order is not None and order.id > self._seen_id:
             self._seen_id = order.id
             self._thread.submit(_Job(partial(self._source.ordered, order.number, order.way), f"release {order.number}", order.id))
-        elif self._has_learner and not self._supervisor.is_testing:
-            self._thread.submit(_Job(partial(self._source.learned, self._supervisor.loaded), "the learner's bundle"))
 
     def take_loaded(self) -> None:
         """Give the supervisor the releases that are loaded."""

@@ -1,4 +1,4 @@
-"""The list of devices that report to a controller. It names them, and samples their reports for the detection of drift."""
+"""The list of devices that report to a controller."""
 
 from __future__ import annotations
 
@@ -13,10 +13,8 @@ from drlctl.runtime.messages import DeviceReport
 
 MAX_DEVICES = 2000
 """Further devices get the policy, but their reports are not read."""
-FEW_DEVICES = 64
-"""Up to this number, every report is compared."""
-COMPARED_PER_S = 500
-"""Most requests of all devices that are compared in a second, if they are many.  Each takes about 0.3 ms."""
+TURNS_PER_S = 500
+"""Most reports of all devices whose requests count in a second, while the controller is behind."""
 
 
 class Sender(NamedTuple):
@@ -50,7 +48,7 @@ class ReportingDevice:
     heard_at_s: float
     wanted_name: str = ""
     due_at_s: float = 0.0
-    """Its next turn to have a report compared."""
+    """Its next turn to have the requests of a report counted."""
 
     @property
     def trouble(self) -> str:
@@ -91,16 +89,9 @@ class Roster:
         """Forget a device."""
         self._names.remove(self.devices.pop(device_id).name)
 
-    def sample(self, device: ReportingDevice, *, is_behind: bool) -> DeviceReport | None:
-        """The part of the device's last report that is compared; None if it is not its turn.
-
-        Many devices take turns with one request each, and so do few if the controller `is_behind`.
-        A report without requests tells little, so the turn waits a while for another.
-        """
-        if len(self.devices) <= FEW_DEVICES and not is_behind:
-            return device.report
-        gap_s = len(self.devices) / COMPARED_PER_S
-        if device.heard_at_s < device.due_at_s + (0.0 if device.report.ended else gap_s):
-            return None
-        device.due_at_s = device.heard_at_s + (gap_s if device.report.ended else 0.0)
-        return replace(device.report, ended=device.report.ended[-1:])
+    def take_turn(self, device: ReportingDevice) -> bool:
+        """Whether it is the turn of the device's last report.  All devices have equal turns, however much they report."""
+        if device.heard_at_s < device.due_at_s:
+            return False
+        device.due_at_s = device.heard_at_s + len(self.devices) / TURNS_PER_S
+        return True

@@ -11,14 +11,14 @@ from pathlib import Path
 from drlctl.runtime.node.launch import Process
 
 
-def served_bundle(bundle: Path, logs: Path | None = None, policy: str = "", options: Sequence[str] = ()) -> AbstractContextManager[Process]:
+def served_bundle(bundle: Path, logs: Path | None = None, options: Sequence[str] = ()) -> AbstractContextManager[Process]:
     """Run `drlctl serve` on a bundle; its address is `ready["address"]`.  It stops with the block, or with this process.
 
-    `logs`: folder for its log; None: a temporary file.  `policy`: its --policy.  `options`: further ones.
+    `logs`: folder for its log; None: a temporary file.  `options`: further ones.
 
     Raises SystemFailure, with the daemon's output, if it does not start.
     """
-    return _served([str(bundle), *(["--policy", policy] if policy else []), *options], logs)
+    return _served([str(bundle), *options], logs)
 
 
 def served_site(site: Path, logs: Path | None = None, options: Sequence[str] = ()) -> AbstractContextManager[Process]:

@@ -1,10 +1,9 @@
-"""The daemon's feedback loop: it names the releases of the nodes, reads their reports, watches drift, and tests candidates.
+"""The daemon's feedback loop: it names the releases of the nodes, reads their reports, and tests candidates.
 
-    report      --> drift, trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
-    observation --> the policy in use; during drift, the corrected queue price
+    report --> trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
 
-Devices decide with bundles themselves, and their reports say what they did.  They send observations only if they have no bundle for a
-model.  With keys, a device is its key: all connections of a key have one name, one place and one vote.
+Devices decide and watch drift themselves, and their reports say what they did and saw.
+With keys, a device is its key: all connections of a key have one name, one place and one vote.
 
 One thread calls the methods.  Other threads may read the attributes and properties.
 """
@@ -20,30 +19,24 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import reported_speeds
-from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
     DeviceReport,
     Drift,
     NodeReport,
-    Observation,
     Rollout,
     RolloutView,
 )
-from drlctl.serving.controller.candidate import Candidate, Deployed
+from drlctl.serving.controller.candidate import Candidate, LoadedRelease
 from drlctl.serving.controller.history import DecisionBasis, History
 from drlctl.serving.controller.holdings import Holdings
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
-from drlctl.serving.controller.roster import FEW_DEVICES, Roster, Sender
+from drlctl.serving.controller.roster import ReportingDevice, Roster, Sender
 from drlctl.serving.controller.trial import TrialState, Verdict
-from drlctl.serving.decisions import GuardedPolicy, LoadedPolicy, Reply
-from drlctl.serving.drift import MAX_DRIFT, DriftWatch, log_drift
+from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.site.releases import NUM_KEPT, RolloutState, Way
 
 SILENT_S = 10.0
@@ -52,8 +45,8 @@ MAX_LAG_S = 60.0
 """It is forgotten at most so much later while the controller is behind with the reports."""
 MAX_NAMED = 3
 """Most nodes in a sentence."""
-ADVANCE_S = 0.1
-"""With many devices, the shortest time between two steps of a rollout, because each step looks at all of them."""
+FEW_DEVICES, ADVANCE_S = 64, 0.1
+"""With more devices than that, the shortest time between two steps of a rollout, because each step looks at all of them."""
 
 
 class Supervisor:
@@ -61,18 +54,16 @@ class Supervisor:
 
     def __init__(
         self,
-        loaded: LoadedPolicy,
+        loaded: LoadedRelease,
         metrics: Metrics,
-        others: Sequence[CostModel] = (),
         max_drift: float = MAX_DRIFT,
         recorder: Recorder | None = None,
     ) -> None:
-        """`others` as in GuardedPolicy."""
         self._metrics = metrics
-        self._others = others
         self._max_drift = max_drift
         self._recorder = recorder
-        self._present = self._deploy(loaded)
+        self.loaded = loaded
+        """The release in use."""
         self._candidate: Candidate | None = None
         self._earlier: tuple[int, ...] = ()
         """As in RolloutState."""
@@ -86,33 +77,20 @@ class Supervisor:
         self._advanced_at_s = -math.inf
 
     @property
-    def loaded(self) -> LoadedPolicy:
-        """The policy in use."""
-        return self._present.loaded
-
-    @property
     def drift(self) -> dict[str, tuple[Drift, ...]]:
-        """The drift from the policy in use, by the name of the device."""
-        watches = self._present.watches.copy()
-        return {device.name: watches[device_id].drift for device_id, device in self.devices.copy().items() if device_id in watches}
+        """The drift that each device reports, by the name of the device."""
+        return {device.name: device.report.drift for device in self.devices.copy().values()}
 
     @property
     def drifting(self) -> dict[str, tuple[Drift, ...]]:
         """The same with only the parts that are beyond the limit, and their devices.  The largest drift comes first."""
         beyond = [(name, found) for name, parts in self.drift.items() if (found := tuple(one for one in parts if one.is_beyond_limit))]
-        return dict(sorted(beyond, key=lambda device: -max(abs(math.log(drift.ratio)) for drift in device[1])))
-
-    @property
-    def is_testing(self) -> bool:
-        """Whether there is a candidate."""
-        return self._candidate is not None
+        return dict(sorted(beyond, key=lambda device: max(drift.severity for drift in device[1]), reverse=True))
 
     @property
     def view(self) -> RolloutView:
         """The releases, and who runs them."""
-        if self.loaded.stored is None:
-            return RolloutView()
-        present = self._present.release
+        present = self.loaded.release
         candidate = self._candidate
         number = candidate.number if candidate is not None else 0
         nodes, num_more_behind = self.holdings.shown(present.number, number)
@@ -131,8 +109,7 @@ class Supervisor:
         if candidate.trial is None:
             late = [node.name for node in self.holdings.without(candidate.number)]
             return f"{candidate.name} is being fetched" + (f": it waits for {_listed(late)}" if late else "")
-        place = "in the shadow" if candidate.phase == "shadow" else "on trial"
-        text = f"{candidate.name} is {place}: {candidate.trial.progress:.0%} done"
+        text = f"{candidate.name} is on trial: {candidate.trial.progress:.0%} done"
         if not self.devices:
             return f"{text}; it waits for a device"
         return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text
@@ -150,19 +127,14 @@ class Supervisor:
         if (candidate := self._candidate) is None:
             return Rollout(present=present)
         turn = candidate.trial.turn if candidate.trial is not None else None
-        if sender is not None:
+        if sender is not None and candidate.trial is not None:
             device = self.devices.get(sender.device_id)
-            turn = candidate.turn_of(sender.device_id, device.name) if device is not None else None
-        return Rollout(present=present, candidate=candidate.deployed.loaded.ref(self._max_drift), turn=turn)
-
-    def answer(self, sender: Sender, observation: Observation) -> Reply:
-        """Decide one request of a device."""
-        return self._present.policy.answer(observation, self._present.watches.get(sender.device_id))
+            turn = candidate.trial.turn_of(device.name) if device is not None else None
+        return Rollout(present=present, candidate=candidate.loaded.ref(self._max_drift), turn=turn)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
         """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""
-        device_id = sender.device_id
-        known = self.devices.get(device_id)
+        known = self.devices.get(sender.device_id)
         if (device := self._roster.hear(sender, report, at_s)) is None:
             self.limits.reach("devices", at_s)
             return
@@ -170,13 +142,12 @@ class Supervisor:
         self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
         if device.trouble and (known is None or not known.trouble):
             self._tell("a device does not decide as it should", "reason", f"{device.name} {device.trouble}", "warning", device.name)
-        sample = self._roster.sample(device, is_behind=is_behind)
-        with np.errstate(all="ignore"):  # devices may report any number
-            self._compare(device_id, sample)
-            if report.ended and is_behind and sample is None:
-                self.limits.reach("time", at_s)
-            elif report.ended:
-                self._count(device_id)
+        self._tell_drift(device, known.report.drift if known is not None else ())
+        if report.ended and is_behind and not self._roster.take_turn(device):
+            self.limits.reach("time", at_s)
+        elif report.ended:
+            with np.errstate(all="ignore"):  # devices may report any number
+                self._count(device)
         self._advance(at_s)
 
     def read_node(self, sender: Sender, report: NodeReport, at_s: float) -> None:
@@ -197,108 +168,81 @@ class Supervisor:
         for device_id, device in list(self.devices.items()):
             if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
                 self._tell("a device is silent", "device", device.name, "warning")
-                self._drop(device_id)
+                self._roster.drop(device_id)
         self._advance(at_s)
 
     def forget(self, keys: Collection[str]) -> None:
         """The nodes with these keys were removed, so nothing waits for them."""
         self.holdings.forget(keys)
         for device_id in self.devices.keys() & keys:
-            self._drop(device_id)
-
-    def _drop(self, device_id: str) -> None:
-        self._roster.drop(device_id)
-        for deployed in self._watched():
-            deployed.watches.pop(device_id, None)
+            self._roster.drop(device_id)
 
     def _advance(self, at_s: float) -> None:
         if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
             return
         self._advanced_at_s = at_s
-        phase = candidate.phase
         if candidate.trial is not None:
             candidate.trial.advance((device.name for device in self.devices.values()), at_s)
             if candidate.trial.verdict is not None:
                 self._conclude(candidate, candidate.trial.verdict)
         elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.way == "back"):
             self._begin(candidate)
-        if phase == "shadow" and candidate.phase == "trial":
-            self._tell("a candidate is on trial", "release", candidate.name)
 
-    def _watched(self) -> list[Deployed]:
-        return [self._present, *([self._candidate.deployed] if self._candidate is not None else [])]
+    def _tell_drift(self, device: ReportingDevice, before: Sequence[Drift]) -> None:
+        beyond = {(drift.model, drift.part) for drift in before if drift.is_beyond_limit}
+        for drift in device.report.drift:
+            if drift.is_beyond_limit != ((drift.model, drift.part) in beyond):
+                change = "begins" if drift.is_beyond_limit else "ends"
+                self.history.note(f"drift {change}: {drift.describe()} (seen by {device.name})", device.name)
 
-    def _find(self, digest: str) -> Deployed | None:
-        return next((deployed for deployed in self._watched() if deployed.loaded.digest == digest), None)
-
-    def _compare(self, device_id: str, sample: DeviceReport | None) -> None:
-        device = self.devices[device_id]
-        for deployed in self._watched():
-            if device_id not in deployed.watches:
-                deployed.watches[device_id] = DriftWatch(deployed.comparison, self._max_drift, deployed.rule)
-            elif sample is None:
-                deployed.watches[device_id].note_arrivals(device.report, device.heard_at_s)
-                continue
-            watch = deployed.watches[device_id]
-            before = watch.beyond
-            watch.read(sample or device.report, device.heard_at_s)
-            for sentence in log_drift(device.name, before, watch) if deployed is self._present else ():
-                self.history.note(sentence, device.name)
-
-    def _count(self, device_id: str) -> None:
-        device = self.devices[device_id]
-        origins = device.report.origins_by_id
-        now_s = time.time()
+    def _count(self, device: ReportingDevice) -> None:
+        report = device.report
+        origins = report.origins_by_id
         candidate = self._candidate
         recorded = []
-        for ended in device.report.ended:
+        for ended in report.ended:
             origin = origins.get(ended.request_id)
-            cost = candidate.cost(ended, origin) if candidate is not None and origin is not None else None
-            cost = self._present.comparison.cost(ended) if cost is None else cost
-            shown_cost = cost if ended.correct is None else self._present.comparison.cost(ended, by_label=True)
+            loaded = self.loaded
+            if candidate is not None and origin is not None:
+                candidate.count(device.name, ended, origin, device.heard_at_s)
+                if candidate.loaded.find_policy(origin):
+                    loaded = candidate.loaded
+            comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(iter(loaded.comparers.values()))
+            cost = comparer.cost(ended)
+            shown_cost = cost if ended.correct is None else comparer.cost(ended, by_label=True)
             self._metrics.cost.observe(shown_cost)
             if origin is None:
                 self.history.add(device.name, ended, shown_cost)
                 continue
             self._metrics.decisions.count(ended.decided_by, origin.reason)
-            deployed = self._find(origin.digest) if origin.digest else self._present
-            is_for_policy = origin.observation.model == self._present.policy.model
-            basis = DecisionBasis(deployed.loaded, deployed.watches[device_id].rule.cost_model) if deployed and is_for_policy else None
-            self.history.add(device.name, ended, shown_cost, origin, basis)
-            if candidate is not None:
-                candidate.count(device_id, device.name, ended, origin, cost, device.heard_at_s)
-            if not is_for_policy or not self.loaded.cost_model.fits_version(origin.observation.version):
-                continue
-            recorded.append(
-                Recorded(
-                    at_s=now_s - origin.age_s,
-                    device=device.name,
-                    observation=origin.observation,
-                    speeds=reported_speeds(device.report.nodes, origin.observation.version),
-                    reason=origin.reason,
-                    digest=origin.digest or self.loaded.digest,
-                    in_rollout=self._candidate is not None,
-                    ended=ended,
-                    cost=cost,
+            observation = origin.observation
+            speeds = reported_speeds(report.nodes, observation.version)
+            policy = loaded.find_policy(origin)
+            self.history.add(device.name, ended, shown_cost, origin, policy and DecisionBasis(policy, speeds, report.drift))
+            in_use = self.loaded.policies.get(observation.model)
+            if in_use is not None and in_use.cost_model.fits_version(observation.version):
+                recorded.append(
+                    Recorded(
+                        at_s=time.time() - origin.age_s,
+                        device=device.name,
+                        observation=observation,
+                        speeds=speeds,
+                        reason=origin.reason,
+                        digest=origin.digest,
+                        ended=ended,
+                        cost=cost,
+                    )
                 )
-            )
         if self._recorder is not None:
             self._recorder.add(recorded)
 
     # ------------------------------------------------------------ changing the release
 
-    def offer(self, loaded: LoadedPolicy, way: Way = "trial", trial: TrialState | None = None) -> None:
-        """Bring a release into use, in place of any other candidate.  `trial`: from before a restart.
-
-        Raises InvalidBundle as `check_candidate`, and InvalidRelease, if it is a learner's that does not fit the present one.
-        """
-        candidate = Candidate(self._deploy(loaded), self._present, way, trial)
-        if candidate.is_learners and way == "trial":
-            self.loaded.check_candidate(loaded)
-            if self._candidate is not None or candidate.has_new_models or candidate.deployed.release.moves != self._present.release.moves:
-                raise InvalidRelease("the operator's release comes first")
+    def offer(self, loaded: LoadedRelease, way: Way = "trial", trial: TrialState | None = None) -> None:
+        """Bring a release into use, in place of any other candidate.  `trial`: from before a restart."""
+        candidate = Candidate(loaded, self.loaded, way, trial)
         self._withdraw()
-        if candidate.number == self._present.release.number:
+        if candidate.number == self.loaded.release.number:
             return
         self._candidate = candidate
         if candidate.trial is None and candidate.has_new_models:
@@ -328,14 +272,11 @@ class Supervisor:
         self._earlier = state.earlier
         self._last_verdict = "" if state.view.candidate else state.view.news
 
-    def _deploy(self, loaded: LoadedPolicy) -> Deployed:
-        return Deployed(GuardedPolicy(loaded, self._others), RequestComparer(loaded.cost_model), QueuePrice(loaded.cost_model))
-
     def _begin(self, candidate: Candidate) -> None:
         """The nodes have its models."""
         if candidate.way == "trial":
             candidate.begin_trial()
-            self._tell(f"a candidate is {'in the shadow' if candidate.phase == 'shadow' else 'on trial'}", "release", candidate.name)
+            self._tell("a candidate is on trial", "release", candidate.name)
         else:
             self._use(candidate)
             self._end(candidate, "in use", "a rollback was ordered" if candidate.way == "back" else "it needed no trial")
@@ -354,8 +295,8 @@ class Supervisor:
         if candidate.way == "back":
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:
-            self._earlier = (*self._earlier, self._present.release.number)[-NUM_KEPT:]
-        self._present = candidate.deployed
+            self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
+        self.loaded = candidate.loaded
 
     def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:
         self._last_verdict = f"{candidate.name} is {result}: {reason}"
@@ -363,11 +304,10 @@ class Supervisor:
         self.history.note(self._last_verdict)
         log_state(f"a candidate is {result}", {"release": candidate.name, "reason": reason}, level)
 
-    def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> str:
-        """Put a change into the log and on the page, and return it as a sentence.  `device`: the one that has caused it."""
+    def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> None:
+        """Put a change into the log and on the page.  `device`: the one that has caused it."""
         log_state(text, {name: value}, level)
         self.history.note(f"{text}: {value}", device)
-        return f"{text}: {value}"
 
 
 def _listed(names: Sequence[str]) -> str:

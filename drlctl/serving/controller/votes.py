@@ -1,10 +1,9 @@
-"""One device's vote on a candidate, from its own requests alone.
+"""One device's vote on a candidate, from its own requests for one model.
 
-    shadow    predicted costs of both policies, for the same requests
     trial     measured costs, as the means of neighbouring turns.  Requests that follow each other are alike, so only means are compared
     harm      requests in a row that fail or cost far too much, twice, while the present policy does well in between
 
-Times are seconds since the shadow or the trial began, so the structs can be saved and read by another process.
+Times are seconds since the trial began, so the structs can be saved and read by another process.
 """
 
 from __future__ import annotations
@@ -12,47 +11,23 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import msgspec
 
-SHADOW_REQUESTS = 200
-SHADOW_S = 60.0
-"""After this time, a device with fewer requests votes on those that it has."""
-SHADOW_TOLERANCE = 0.25
-"""Share by which the candidate's predicted cost may be higher.  A good policy pays more now if that saves later requests more."""
 PAIR_REQUESTS, PAIR_S = 15, 30.0
 """Each mean of a pair is of at least so many requests.  After so much time, one is enough."""
-NUM_PAIRS, MAX_PAIRS = 12, 36
-"""A device votes from the first number on.  While devices disagree, it goes on measuring up to the second."""
-T_95, T_99 = 1.796, 2.718
-"""One-sided quantiles of Student's t with NUM_PAIRS - 1 degrees of freedom."""
-EARLY_PAIRS, EARLY_TOLERANCE, EARLY_ERRORS = 3, 0.5, 4.0
-"""From so many pairs on, a device votes early if the candidate costs this share more, and so many standard errors on top."""
+NUM_PAIRS, MAX_PAIRS = 12, 72
+"""A device votes from the first number on.  While its costs leave doubt, or devices disagree, it goes on measuring up to the second."""
+TOLERANCE = 0.1
+"""Share by which the candidate's measured cost may be higher.  Equal costs pass, and costs that are higher by twice this share fail."""
+T_999 = 4.025
+"""One-sided quantile of Student's t with NUM_PAIRS - 1 degrees of freedom.  It is so high because the test is repeated after each pair."""
+EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
+"""From so many pairs on, a device votes early if the candidate clearly costs this share more."""
+LEFT_OUT_REQUESTS = 200
+"""A device that has had so many requests, and could not measure the candidate with them, votes against it."""
 HARM_REQUESTS, HARM_FACTOR = 5, 3.0
 """So many requests in a row are harm, if each fails or costs this many times the present policy's mean."""
-
-
-class TrialRules(NamedTuple):
-    """What a candidate must show."""
-
-    has_shadow: bool
-    one_in: int
-    """The candidate has one in so many turns, and at most that share of the requests."""
-    allowance: float
-    """Share by which its measured cost may be higher."""
-    doubt: float
-    """Share by which it may be higher still, if that can be chance."""
-    counts_failures: bool
-    """Whether more failed requests are a reason of their own, besides their cost."""
-    patience_s: float = 300.0
-    """Time for which a verdict waits for a device that measures nothing."""
-
-
-LEARNERS_POLICY = TrialRules(has_shadow=True, one_in=2, allowance=0.0, doubt=0.05, counts_failures=False)
-"""Nobody has asked for this candidate, so it fails in case of doubt."""
-OPERATORS_RELEASE = TrialRules(has_shadow=False, one_in=4, allowance=0.1, doubt=1.0, counts_failures=True)
-"""The operator wants this candidate, so it passes in case of doubt.  The predictions for two models cannot be compared."""
 
 
 class Vote(msgspec.Struct, frozen=True):
@@ -128,10 +103,10 @@ class HarmWatch(msgspec.Struct):
 
 
 class Voter(msgspec.Struct, kw_only=True):
-    """What one device has measured in the shadow, or in the trial."""
+    """What one device has measured for one model."""
 
     measured_at_s: float
-    """When it joined, or last had a pair or a request in the shadow."""
+    """When it joined, or last had a pair."""
     num_reported: int = 0
     """All its requests since then."""
     num_in_turn: int = 0
@@ -139,8 +114,6 @@ class Voter(msgspec.Struct, kw_only=True):
     unfinished: TurnPair = msgspec.field(default_factory=TurnPair)
     num_decided: int = 0
     """Those of the candidate's requests in `unfinished` that no fallback has decided."""
-    drifting: list[bool] = []
-    """For each request in the shadow."""
     pairs: list[TurnPair] = []
     harm: HarmWatch = msgspec.field(default_factory=HarmWatch)
     vote: Vote | None = None
@@ -150,7 +123,7 @@ class Voter(msgspec.Struct, kw_only=True):
         """Whether its vote is final."""
         return self.vote is not None and self.vote.is_final
 
-    def finish_pair(self, rules: TrialRules, at_s: float) -> None:
+    def finish_pair(self, at_s: float) -> None:
         """Finish the pair if both sides have enough requests, and vote anew."""
         pair = self.unfinished
         needed = 1 if at_s - self.measured_at_s >= PAIR_S else PAIR_REQUESTS
@@ -160,35 +133,32 @@ class Voter(msgspec.Struct, kw_only=True):
             self.pairs.append(pair)
             self.measured_at_s = at_s
             self.num_reported = 0
-            self.vote = trial_vote(self.pairs, rules)
+            self.vote = trial_vote(self.pairs)
+        elif self.num_reported >= LEFT_OUT_REQUESTS:
+            self.vote = Vote(False, "its policy fails, is too slow, or chooses what is not allowed; the log of the device says which")
         self.unfinished = TurnPair()
         self.num_decided = 0
 
 
-def shadow_vote(predicted: TurnPair, drifting: Sequence[bool]) -> Vote:
-    """The vote on the predicted costs of one or more requests.  `drifting`: for each, whether the candidate's cost model was wrong."""
-    if statistics.fmean(drifting[len(drifting) // 2 :]) > 0.75:  # a drift of the load shows only after many requests
-        return Vote(False, "it was trained for other machines, links or loads than these")
-    present = predicted.present.mean_cost
-    candidate = predicted.candidate.mean_cost
-    return Vote(candidate <= present * (1 + SHADOW_TOLERANCE), f"its predicted cost is {candidate:.3f} against {present:.3f}")
-
-
-def trial_vote(pairs: Sequence[TurnPair], rules: TrialRules) -> Vote | None:
+def trial_vote(pairs: Sequence[TurnPair]) -> Vote | None:
     """The vote on measured pairs; None if more are needed."""
     if len(pairs) < EARLY_PAIRS:
         return None
     present, candidate, error = _compared([(pair.present.mean_cost, pair.candidate.mean_cost) for pair in pairs])
     reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
-    if candidate > present * (1 + max(EARLY_TOLERANCE, rules.allowance)) + EARLY_ERRORS * error:
+    if candidate > present * (1 + EARLY_TOLERANCE) + T_999 * error:
         return Vote(False, reason)
     if len(pairs) < NUM_PAIRS:
         return None
     is_final = len(pairs) >= MAX_PAIRS
     failed, now_failed, failed_error = _compared([(_failed_share(pair.present), _failed_share(pair.candidate)) for pair in pairs])
-    if rules.counts_failures and now_failed > failed + T_99 * failed_error:
+    if now_failed > failed + T_999 * failed_error:
         return Vote(False, f"{now_failed:.1%} of its requests fail, against {failed:.1%}", is_final)
-    return Vote(candidate <= present * (1 + rules.allowance) + min(T_95 * error, rules.doubt * present), reason, is_final)
+    is_for = candidate <= present * (1 + TOLERANCE)
+    to_rule_out = present * (1 + 2 * TOLERANCE) if is_for else present
+    if abs(candidate - to_rule_out) < T_999 * error and not is_final:
+        return None
+    return Vote(is_for, reason, is_final)
 
 
 def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:

@@ -31,5 +31,5 @@ def machine_dir() -> Path:
 
 
 def measured_dir(site: Path) -> Path:
-    """The folder of a site's recorded requests, which is also that of its learner (drlctl/serving/controller/recorder.py)."""
+    """The folder of a site's recorded requests (drlctl/serving/controller/recorder.py)."""
     return site / "measured"

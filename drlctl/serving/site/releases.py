@@ -10,20 +10,20 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
+from drlctl.agents.learned.bundle import Bundle
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest, read_stored
 from drlctl.runtime.artifacts.release import (
     Release,
-    ReleasedBundle,
     ReleasedModel,
     ReleasedMove,
+    ReleasedPolicy,
     StoredRelease,
     is_signed_by,
     read_release,
@@ -35,7 +35,7 @@ from drlctl.runtime.files import locked, read_json, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
-from drlctl.runtime.messages.releases import Author
+from drlctl.serving.model_policy import ModelPolicy, open_policy, pack_policy
 
 NUM_KEPT = 5
 """The files of so many of the newest releases stay, and of so many that were in use."""
@@ -93,24 +93,22 @@ class ReleaseFolder:
             raise InvalidRelease(f"{path} was changed, or no trusted key has signed it; make it again with `drlctl release`")
         return StoredRelease(release, _file_of("release", data))
 
-    def newest(self, author: Author) -> StoredRelease | None:
-        """This author's last release; None if there is none."""
-        return next((stored for stored in self.readable(self.numbers()[::-1]) if stored.release.author == author), None)
-
     def readable(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
         """Those of these releases that are intact."""
         for number in numbers:
             with suppress(InvalidRelease):  # whoever needs a damaged one gets the error
                 yield self.read(number)
 
-    def bundle(self, release: Release) -> Bundle:
-        """The policy of a release.  Raises InvalidRelease and InvalidBundle."""
-        return open_bundle(BundleFiles(*map(self._content, release.bundle.files)), self.path / f"{release.number}.json")
+    def policy(self, release: Release, model: str) -> ModelPolicy:
+        """The policy of one of a release's models.  Raises InvalidRelease and InvalidBundle."""
+        if model not in release.policies:
+            raise InvalidRelease(unknown_name("model of the site", model, list(release.policies)))
+        released = release.policies[model]
+        return open_policy(released.chooser, [self._content(file) for file in released.files])
 
-    def has_bundle(self, stored: StoredRelease, bundle: Bundle) -> bool:
-        """Whether a release is intact, and has this bundle with this signature."""
-        files = [self.store.read(file.sha256) or b"" for file in stored.release.bundle.files]
-        return self.store.read(stored.file.sha256) is not None and tuple(files) == bundle.files
+    def bundle(self, release: Release, model: str) -> Bundle:
+        """The bundle of that policy.  Raises InvalidRelease and InvalidBundle."""
+        return self.policy(release, model).bundle
 
     def manifest(self, model: ReleasedModel) -> Manifest:
         """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
@@ -177,16 +175,17 @@ class ReleaseFolder:
         file = self._keep(MANIFEST_NAME, (model_dir / MANIFEST_NAME).read_bytes())
         return ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
 
+    def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
+        """Copy the files of a policy, within `writing`.  Raises NotStored."""
+        digest, files = pack_policy(policy)
+        return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
+
     def add(
-        self, author: Author, models: Sequence[ReleasedModel], bundle: Bundle, key: OwnKey | None, moves: Sequence[ReleasedMove] = ()
+        self, models: Sequence[ReleasedModel], policies: dict[str, ReleasedPolicy], key: OwnKey | None, moves: Sequence[ReleasedMove] = ()
     ) -> StoredRelease:
         """Write a new release, within `writing`.  It is signed with `key`, if that is given.  Raises NotStored."""
-        packed = bundle if bundle.files is not None else pack_bundle(bundle, key)
-        assert packed.files is not None, "it was read or packed"
-        files = tuple(self._keep(f"bundle {name}", data) for name, data in packed.files._asdict().items())
-        policy = ReleasedBundle(digest=packed.manifest.digest, created_at=packed.manifest.provenance.created_at, files=files)
         number = max(self.numbers(), default=0) + 1
-        release = Release(number=number, author=author, models=tuple(models), bundle=policy, moves=tuple(moves))
+        release = Release(number=number, models=tuple(models), policies=policies, moves=tuple(moves))
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_atomically(self.path / f"{release.number}.json", data)
@@ -215,12 +214,11 @@ class ReleaseFolder:
         state = self.state()
         order = self.last_order()
         numbers = self.numbers()
-        newest = (stored.release.number for stored in (self.newest("operator"), self.newest("learner")) if stored is not None)
-        kept = {*numbers[-NUM_KEPT:], *newest, *state.earlier, state.view.present, state.view.candidate, order.number if order else 0}
+        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, order.number if order else 0}
         needed: set[str] = set()
         for release, file in self.readable(sorted(kept)):
             models = [one for model in release.models for one in (model.manifest, *stored_files(self.manifest(model)))]
-            needed.update(one.sha256 for one in (file, *release.bundle.files, *models))
+            needed.update(one.sha256 for one in (file, *release.policy_files, *models))
         for number in set(numbers) - kept:
             (self.path / f"{number}.json").unlink()
         for path in self._files.glob("[0-9a-f]" * 64):
@@ -238,7 +236,7 @@ def site_key(site: Path) -> OwnKey:
 def publish(
     site: Path,
     model_dirs: Sequence[Path],
-    bundle: Bundle | None,
+    policies: Sequence[ModelPolicy],
     way: Way = "trial",
     removed: Sequence[str] = (),
     *,
@@ -246,9 +244,10 @@ def publish(
 ) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
 
-    It has the models in these folders, and those of the release in use that are not `removed`.  `bundle`: None to keep the policy.
+    It has the models in these folders, and those of the release in use that are not `removed`.
+    Models without one of `policies` keep theirs.
     Without `is_signed`, only a controller and nodes without keys take it.
-    Raises InvalidConfig for a site without keys, UnknownModel, InvalidBundle if the policy fits no model, InvalidRelease, NotStored.
+    Raises InvalidConfig for a site without keys, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease, NotStored.
     """
     key = site_key(site) if is_signed else None
     folder = ReleaseFolder(site)
@@ -258,17 +257,29 @@ def publish(
         if len({one.model for one in added}) < len(added):
             raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
         models = {one.model: one for one in (*_without(present.models if present is not None else (), removed), *added)}
-        if bundle is None:
-            if present is None:
-                raise InvalidRelease(f"{site} has no release yet, so this one needs a model and a bundle")
-            bundle = folder.bundle(present)
-        if (name := bundle.manifest.cost_model.model) not in models:
-            fix = f"; name the model that gets a policy in its place: `drlctl release MODEL --remove {name} --no-trial`"
-            has = ", ".join(models) or "no model"
-            raise InvalidRelease(f"the policy is for model {name!r}, but the release has {has}{fix if name in removed else ''}")
-        bundle.check_built(folder.manifest(models[name]))
-        release = folder.add("operator", list(models.values()), bundle, key, present.moves if present is not None else ()).release
+        released = _add_policies(folder, present, models, policies)
+        release = folder.add(list(models.values()), released, key, present.moves if present is not None else ()).release
         return release, folder.order(release.number, way)
+
+
+def _add_policies(
+    folder: ReleaseFolder, present: Release | None, models: Mapping[str, ReleasedModel], policies: Sequence[ModelPolicy]
+) -> dict[str, ReleasedPolicy]:
+    """Store a policy for each model: the given one, else that of the present release."""
+    given = {policy.cost_model.model: policy for policy in policies}
+    if not models:
+        raise InvalidRelease("a release needs a model, and this one would have none")
+    if unknown := given.keys() - models.keys():
+        raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(models)}")
+    released = {}
+    for name, model in models.items():
+        if name not in given:
+            if present is None:
+                raise InvalidRelease(f"the first release needs a policy for {name!r}")
+            given[name] = folder.policy(present, name)
+        given[name].bundle.check_built(folder.manifest(model))
+        released[name] = folder.add_policy(given[name])
+    return released
 
 
 def publish_move(site: Path, move: ReleasedMove) -> tuple[Release, Order]:
@@ -281,10 +292,10 @@ def publish_move(site: Path, move: ReleasedMove) -> tuple[Release, Order]:
     with folder.writing():
         present = folder.read(folder.present()).release
         coming, _ = folder.coming()
-        if coming not in (0, present.number) and folder.read(coming).release.author == "operator":
+        if coming not in (0, present.number):
             raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
         others = [one for one in present.moves if one.source not in (move.source, move.target)]
-        release = folder.add("operator", present.models, folder.bundle(present), key, [*others, move]).release
+        release = folder.add(present.models, present.policies, key, [*others, move]).release
         return release, folder.order(release.number, "direct")
 
 

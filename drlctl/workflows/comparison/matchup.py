@@ -1,4 +1,4 @@
-"""Set up an evaluation: heuristics in this process, a bundle in a daemon, live nodes and the simulator."""
+"""Set up an evaluation: policies in this process, live nodes and the simulator."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.hardware import hardware_of
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import import_policies
 from drlctl.agents.policy import Policy
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
@@ -21,7 +22,6 @@ from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
-from drlctl.experiments.running.rollout import RemotePolicy, WithTau
 from drlctl.experiments.studies.policies.comparison import Matchup
 from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
 from drlctl.runtime.artifacts.examples import load_sample
@@ -30,9 +30,7 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.serving.controller.served import served_bundle
 from drlctl.system.cluster import NODE_ENTRY, cost_model_file
-from drlctl.workflows.comparison.own_policies import import_policies
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, tau_rules, with_tau_rules
 
 CHOICE_SEEDS = range(600_000, 600_064)
@@ -43,11 +41,11 @@ CHOICE_SEEDS = range(600_000, 600_064)
 def live_matchup(
     scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None, nodes: RemoteNodes | None = None
 ) -> Iterator[Matchup]:
-    """An evaluation on live nodes and in the simulator; the daemon of the bundle runs inside the `with` block.
+    """An evaluation on live nodes and in the simulator, which is valid inside the `with` block.
 
     `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
     all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
-    `nodes`: use these, with the fallback that they have, and start none.  The bundle then decides in this process, like the heuristics.
+    `nodes`: use these, with the fallback that they have, and start none.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
     """
@@ -72,15 +70,10 @@ def live_matchup(
         cost_model = stack.enter_context(cost_model_file(catalogue))
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
-        live: dict[str, Policy | RemotePolicy] = dict(simulated)
-        if bundle_path is not None and nodes is None:
-            daemon = stack.enter_context(served_bundle(bundle_path))
-            live[LEARNED] = RemotePolicy(name=LEARNED, endpoint=str(daemon.ready["address"]))
         in_process = with_tau_rules(names, simulated, rules, learned)
-        observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
         yield Matchup(
             scenario=scenario,
-            policies=with_tau_rules(names, live, rules, learned) | observing,  # a daemon shows no observations to a rule for tau
+            policies=in_process,
             make_system=lambda: (
                 nodes.system(scenario, profile, SPLIT)
                 if nodes is not None

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.tau_rules import TauControl
@@ -27,7 +26,7 @@ from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.console.output import note
 from drlctl.envs.job_config import decided_tau, fixed_tau
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.running.rollout import RemotePolicy, WithTau
+from drlctl.experiments.running.rollout import WithTau
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -38,7 +37,6 @@ BESIDE_A_JOB = tuple(f"queue-price, {rule}" for rule in TUNED_TAUS)
 """The policies of a comparison beside a training job.  The first is the usual reference."""
 BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neurosurgeon", "queue-price-tuned", "random")
 """The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
-Decider = TypeVar("Decider", Policy, RemotePolicy, Policy | RemotePolicy)
 
 
 def default_names(scenario: Scenario) -> tuple[str, ...]:
@@ -109,14 +107,14 @@ def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
 
 
 def with_tau_rules(
-    names: Sequence[str], deciders: Mapping[str, Decider], rules: Mapping[str, TauControl], learned: TauSpec | None = None
-) -> dict[str, Decider | WithTau]:
+    names: Sequence[str], deciders: Mapping[str, Policy], rules: Mapping[str, TauControl], learned: TauSpec | None = None
+) -> dict[str, Policy | WithTau]:
     """The policies of these names, after `policies_without_rules` has checked them.
 
     `rules`: the result of `tau_rules`.  `learned`: that of `learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
-    policies = dict[str, Decider | WithTau]()
+    policies = dict[str, Policy | WithTau]()
     for name in names:
         policy, _, rule = name.partition(", ")
         tau = known.get(rule or policy)

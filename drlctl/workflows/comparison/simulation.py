@@ -12,6 +12,7 @@ from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import CheckedPolicy
 from drlctl.console.output import note
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.pairing import Pair
@@ -29,7 +30,6 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, silent
 from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
-from drlctl.workflows.comparison.own_policies import checked
 from drlctl.workflows.comparison.policies import (
     BESIDE_A_JOB,
     LEARNED,
@@ -182,7 +182,7 @@ def policies_of(part: SimulatedPart, decisions: CostModel) -> dict[str, list[Eva
     scenario = part.scenario
     catalogue = candidates(decisions, list(part.bundles.values()))
     made = make_policies(_heuristics(part), scenario, part.profile, decisions, catalogue)
-    made |= {name: checked(name, factory, decisions, catalogue) for name, factory in part.own.items()}
+    made |= {name: CheckedPolicy(name, factory, decisions, catalogue) for name, factory in part.own.items()}
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
     names = [name for name in part.names if name.partition(", ")[0] in made]

@@ -30,7 +30,7 @@ from drlctl.serving.site.releases import Order, ReleaseFolder, publish
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.workload import labelled_workload
 from drlctl.workflows.generalist import generalist_bundle
-from drlctl.workflows.releasing import LOOK_S, end_of
+from drlctl.workflows.releasing import LOOK_S, choose_policies, end_of
 
 MODEL_NAME = "model"
 """Of the folder in the run with the last version that was released."""
@@ -48,7 +48,7 @@ def temporary_site(scenario: Scenario, trained: Bundle | None, progress: Progres
     bundle = trained or generalist_bundle(model_dirs[0], scenario)
     for_all_versions = bundle.fitted(replace(bundle.manifest.cost_model, model_version=""))
     with tempfile.TemporaryDirectory(prefix="drlctl-") as site:
-        publish(Path(site), model_dirs, for_all_versions, is_signed=False)
+        publish(Path(site), model_dirs, choose_policies(Path(site), model_dirs, for_all_versions), is_signed=False)
         yield Path(site)
 
 
@@ -137,7 +137,7 @@ class VersionReleaser:
                 return
             built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
             write_manifest(with_times_of(self._first, load_manifest(built)), built)
-            _, order = publish(self._site, [built], None, "direct", is_signed=False)
+            _, order = publish(self._site, [built], [], "direct", is_signed=False)
             self._await(order)
             shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
             built.rename(self._run.path / MODEL_NAME)

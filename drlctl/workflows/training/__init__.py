@@ -1,1 +1,1 @@
-"""Train offloading policies, search their settings, and adapt them to a running system."""
+"""Train offloading policies, for a scenario or for a site."""

@@ -18,7 +18,7 @@ from drlctl.runtime.models.build import find_model
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import manifest_profile, reference_profile
 from drlctl.serving.controller.recorder import Recorded, read_by_device
-from drlctl.serving.generalist import generalist_for
+from drlctl.serving.generalist import make_general_policy
 from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.releases import ReleaseFolder, publish
 from drlctl.workflows.generalist import list_picture_codecs, read_site_scenario
@@ -60,7 +60,8 @@ class MeasuredSite(NamedTuple):
 
 def site_requests(site: Path, number: int = MOST_REQUESTS, fewest: int = FEWEST_REQUESTS) -> list[Recorded]:
     """The last requests of the typical device to the model in use.  Raises InvalidRelease, TooFewRequests and OSError."""
-    return typical_device(read_by_device(measured_dir(site), number), _in_use(site)[0].version, fewest)
+    manifest, _ = _in_use(site)
+    return typical_device(read_by_device(measured_dir(site), manifest.model, number), manifest.version, fewest)
 
 
 def measured_site(site: Path, requests: Sequence[Recorded]) -> MeasuredSite:
@@ -77,12 +78,17 @@ def renew_policy(site: Path) -> str:
 
     Raises InvalidRelease and NotStored.
     """
-    manifest, bundle = _in_use(site)
-    if bundle.manifest.provenance.timesteps:
-        return "the trained policy keeps those of its choices that are allowed; `drlctl train --site` trains one with further choices"
+    folder = ReleaseFolder(site)
+    present = folder.read(folder.present()).release
     scenario = read_site_scenario(site)
-    renewed = generalist_for(_build_reference(manifest, scenario), scenario)
-    if renewed.manifest.catalogue_digest == bundle.manifest.catalogue_digest:
+    untrained = [model for model in present.models if not folder.bundle(present, model.model).manifest.provenance.timesteps]
+    if not untrained:
+        return "the trained policy keeps those of its choices that are allowed; `drlctl train --site` trains one with further choices"
+    renewed = [
+        make_general_policy(_build_reference(folder.manifest(one), scenario), scenario, present.policies[one.model].chooser)
+        for one in untrained
+    ]
+    if all(one.cost_model.decisions == folder.policy(present, one.cost_model.model).cost_model.decisions for one in renewed):
         return "these settings do not change the policy's choices; `drlctl models show` has the bound of each lossy one"
     release, _ = publish(site, [], renewed, "direct")
     return f"release {release.number} has a policy with the choices that are allowed now"
@@ -96,14 +102,13 @@ def _build_reference(manifest: Manifest, scenario: Scenario) -> Profile:
 
 
 def _in_use(site: Path) -> tuple[Manifest, Bundle]:
-    """The policy in use, and the model that it decides for."""
+    """The first model of the site, and its bundle."""
     folder = ReleaseFolder(site)
     if not (number := folder.present()):
         raise InvalidRelease(f"{site} is no site with a release: run this on the controller's host, or name the site's folder after --site")
     release = folder.read(number).release
-    bundle = folder.bundle(release)
-    (model,) = (one for one in release.models if one.model == bundle.manifest.cost_model.model)
-    return folder.manifest(model), bundle
+    model = release.models[0]
+    return folder.manifest(model), folder.bundle(release, model.model)
 
 
 def _folder_of(manifest: Manifest) -> Path | None:

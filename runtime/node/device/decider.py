@@ -36,6 +36,7 @@ from drlctl.runtime.messages import (
     StartEpisode,
     client_of,
 )
+from drlctl.runtime.messages.feedback import MAX_DRIFTS
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.node.device.hedging import device_only
 from drlctl.runtime.node.device.policies import Policies
@@ -108,7 +109,7 @@ class Decider:
         self._max_retries = self._retries = float(max_retries)
         self._lateness = defaultdict[bytes, _Lateness](_Lateness)
         self._timeouts: list[tuple[float, int]] = []
-        self._feedback = Feedback() if controller or self.policies.present is not None or fallback is not None else None
+        self._feedback = Feedback() if controller or self.policies.present or fallback is not None else None
         self._reported: object = None
         """The state in the last report. An idle device reports a change at once."""
 
@@ -117,17 +118,17 @@ class Decider:
         task = request.task
         task.state = "deciding"
         request.asked_at_s = at_s
-        if request.policy is not None and not self._has_episode(task.request_id):
+        if request.policy is not None and self._deciding_client(task.request_id) is None:
             return [self._by_policy(request, observation, request.policy)]
-        request.origin = DecisionOrigin(observation=observation, reason="late_controller", turn=request.turn)
+        request.origin = DecisionOrigin(observation=observation, reason="late_decision", turn=request.turn)
         if controller := self._controller_of(task.request_id):
             question = Send(target="controller", peer=controller, message=observation, request_id=task.request_id)
             if self._lateness[controller].num_strikes >= CONTROLLER_STRIKES:
-                return [*self._without_waiting(question, at_s), *self._fall_back(task.request_id, "late_controller")]
+                return [*self._without_waiting(question, at_s), *self._fall_back(task.request_id, "late_decision")]
         elif self._deciding_client(task.request_id) is not None:
             question = Send(target="down", peer=task.sender, message=observation)
         else:
-            return [*self._fall_back(task.request_id, "no_controller")]
+            return [*self._fall_back(task.request_id, "no_policy")]
         heapq.heappush(self._timeouts, (at_s + self._budget_s, task.request_id))
         return [question]
 
@@ -167,7 +168,7 @@ class Decider:
             return []
         if isinstance(answer, Refused):
             self._node.counters["refused_decisions"] += 1
-            return self._fall_back(request_id, "refused")
+            return self._fall_back(request_id, "no_policy")
         if request is None or request.origin is None:
             self._node.counters["late_decisions"] += 1
             return []
@@ -180,7 +181,7 @@ class Decider:
         """The controller did not get an observation, or did not answer in time. `counter` counts that reason."""
         self._lateness[self._controller_of(request_id)].num_strikes += 1
         self._node.counters[counter] += 1
-        return self._fall_back(request_id, "late_controller")
+        return self._fall_back(request_id, "late_decision")
 
     # ------------------------------------------------------------ the fallback
 
@@ -251,11 +252,6 @@ class Decider:
         client = self._node.clients.get(client_of(request_id))
         return self._controller if client is None or client.controller is None else client.controller
 
-    def _has_episode(self, request_id: int) -> bool:
-        """Whether the client of this request has said who decides."""
-        client = self._node.clients.get(client_of(request_id))
-        return client is not None and client.controller is not None
-
     def _deciding_client(self, request_id: int) -> bytes | None:
         """The client whose request this is, if it is its own controller."""
         client = self._node.clients.get(client_of(request_id))
@@ -285,6 +281,8 @@ class Decider:
         """Keep an outcome for the next report. `request`: None if it was not accepted."""
         if self._feedback is None or self._controller_of(request_id) != self._controller:
             return
+        if request is not None and request.policy is not None and request.origin is not None:
+            request.policy.observe(request_id, outcome)
         if outcome.status == "bad_input" and (request is None or request.origin is None or request.turn is None):
             return  # only a trial counts it, because a broken model also fails on good inputs, or answers them with NaN
         if request is None or request.origin is None:
@@ -296,19 +294,20 @@ class Decider:
     def view(self) -> PolicyView:
         """How the device gets its decisions."""
         present = self.policies.present
-        view = PolicyView(digest=present.digest if present is not None else "", error=self._node.releases.view.error)
+        view = PolicyView(
+            digests={model: policy.digest for model, policy in present.items()},
+            error=self._node.releases.view.error,
+            failure=max((policy.failure for policy in present.values()), default=""),
+        )
         if not self._controller:
             return view
-        if not self._node.releases.is_connected:
-            return replace(view, controller="unreachable")
-        is_late = present is None and self._lateness[self._controller].num_strikes >= CONTROLLER_STRIKES
-        return replace(view, controller="too late" if is_late else "connected")
+        return replace(view, controller="connected" if self._node.releases.is_connected else "unreachable")
 
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """The drift from the policy in use, or else from the fallback."""
-        fallback = self.fallback if self.policies.present is None else self.policies.present.fallback
-        return fallback.drift if fallback is not None else ()
+        """The drift from the policies in use, the worst first."""
+        parts = [part for policy in self.policies.present.values() for part in policy.fallback.drift]
+        return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
 
     @property
     def next_tick_at_s(self) -> float:
@@ -351,7 +350,7 @@ class Decider:
             links=now.links[:2],
             ended=ended,
             origins=origins,
-            policy=self.view,
+            policy=replace(self.view, digests={}),
             is_idle=is_idle,
             software=now.software,
             release=now.release,
@@ -359,7 +358,6 @@ class Decider:
         )
         for policy in self.policies.held:
             policy.fallback.read(report, at_s)
-        present = self.policies.present
-        if self.fallback is not None and (present is None or present.model != self._node.models.names[0]):
+        if self.fallback is not None and not self.policies.present:
             self.fallback.read(report, at_s)
-        return [Send(target="controller", peer=self._controller, message=report)] if self._controller else []
+        return [Send(target="controller", peer=self._controller, message=replace(report, drift=self.drift))] if self._controller else []

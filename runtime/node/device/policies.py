@@ -6,6 +6,7 @@ tells the client if the next request should have another. So clients follow the 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
@@ -38,10 +39,10 @@ class Policies:
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)
-            return Assigned(hosted, _policy_for(due, model), turn)
+            return Assigned(hosted, due.policies.get(model), turn)
         for release in self._releases.held:
             if (hosted := release.models.get(model)) is not None and version in ("", hosted.version):
-                return Assigned(hosted, _policy_for(release, model), None)
+                return Assigned(hosted, release.policies.get(model), None)
         return None
 
     def next_model(self, model: str) -> HostedModel | None:
@@ -49,14 +50,14 @@ class Policies:
         return self._due()[0].models.get(model)
 
     @property
-    def present(self) -> DevicePolicy | None:
-        """The policy in use."""
-        return self._releases.present.policy
+    def present(self) -> Mapping[str, DevicePolicy]:
+        """The policies in use, by model."""
+        return self._releases.present.policies
 
     @property
-    def held(self) -> list[DevicePolicy]:
-        """The policy in use, then the others that are ready."""
-        return [release.policy for release in self._releases.held if release.policy is not None]
+    def held(self) -> set[DevicePolicy]:
+        """All policies that are ready. Releases share one that has not changed."""
+        return {policy for release in self._releases.held for policy in release.policies.values()}
 
     def _due(self) -> tuple[HeldRelease, int | None]:
         """The release whose turn it is, and the number of that turn."""
@@ -74,7 +75,3 @@ class Policies:
     def _num_in_turn(self) -> int:
         key, number = self._counted
         return number if key == self._turn_key else 0
-
-
-def _policy_for(release: HeldRelease, model: str) -> DevicePolicy | None:
-    return release.policy if release.policy is not None and release.policy.model == model else None

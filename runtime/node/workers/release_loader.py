@@ -1,7 +1,6 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
-A node with keys takes models only from a release that it has signed itself, or a trainer. Without such a signature, the release's
-bundle needs one of its own.
+A node with keys takes only a release that it has signed itself, or a trainer.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
 from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
-from drlctl.runtime.protocol.policy import PolicyStore
+from drlctl.runtime.protocol.policy import DevicePolicy, PolicyStore
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
 
@@ -149,27 +148,33 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
         release = read_release(data)
         keys = self._config.signers_dir
-        is_trusted = keys is None or is_signed_by(data, Keyring(keys).signers())
-        models = self._models_of(release, is_trusted)
-        hashes = [ref.sha256, *(file.sha256 for file in release.bundle.files), *(model.manifest.sha256 for model in models)]
+        if keys is not None and not is_signed_by(data, Keyring(keys).signers()):
+            raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
+        models = self._models_of(release)
+        hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)
         manifests = [self._manifest(model, session) for model in models]
         hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
         self._store.hold("loaded", hashes)
-        policy = None
-        if self._config.tier == "device":
-            if self._policies is None:
-                raise InvalidRelease("this process has no policies: start the device with `drlctl node`")
-            files = [fetch_small(session, file, self._store) for file in release.bundle.files]
-            policy = self._policies.load(files, manifests or self._own_models, ref.max_drift, is_trusted=is_trusted)
+        policies = self._load_policies(release, manifests or self._own_models, ref.max_drift, session)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
-        moved_to = release.moved_to(self._config.name, ring.own.public) if ring is not None and is_trusted else None
-        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policy=policy, moved_to=moved_to, at_s=0.0)
+        moved_to = release.moved_to(self._config.name, ring.own.public) if ring is not None else None
+        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policies=policies, moved_to=moved_to, at_s=0.0)
 
-    def _models_of(self, release: Release, is_trusted: bool) -> Sequence[ReleasedModel]:
+    def _load_policies(
+        self, release: Release, manifests: Sequence[Manifest], max_drift: float, session: Session | None
+    ) -> dict[str, DevicePolicy]:
+        policies = {}
+        for manifest in manifests:
+            if self._policies is not None and (released := release.policies.get(manifest.model)) is not None:
+                files = [fetch_small(session, file, self._store) for file in released.files]
+                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift)
+        return policies
+
+    def _models_of(self, release: Release) -> Sequence[ReleasedModel]:
         """Those that the node takes."""
         for own in self._own_models:
             if (version := release.versions.get(own.model, own.version)) != own.version:
@@ -178,8 +183,6 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             return ()
         if not release.models:
             raise InvalidRelease("the release has no models: give the node its own, or start the controller with `drlctl serve --site`")
-        if not is_trusted:
-            raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
         return release.models
 
     def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
@@ -190,8 +193,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     # ------------------------------------------------------------ the next start
 
-    def _keep(self, ref: ReleaseRef | None) -> None:
-        self._store.hold("kept", self._hashes.get(ref, ()) if ref is not None else ())
+    def _keep(self, ref: ReleaseRef) -> None:
+        self._store.hold("kept", self._hashes.get(ref, ()))
         data = msgspec.json.encode(ref)
         digest = sha256(data).hexdigest()
         self._store.hold("release", [digest])
@@ -205,7 +208,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _kept(self) -> ReleaseRef | None:
         if (digest := self._store.named(self._kept_name)) and (data := self._store.read(digest)) is not None:
-            with suppress(msgspec.MsgspecError):  # it is None, or another version of drlctl has written it
+            with suppress(msgspec.MsgspecError):  # another version of drlctl has written it
                 ref = msgspec.json.decode(data, type=ReleaseRef)
                 self._store.hold("release", [digest])
                 return ref

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
-from drlctl.agents.learned.bundle import save_bundle
 from drlctl.cli import app
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.scenario import load_scenario
@@ -17,10 +16,12 @@ from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.serving.device_policy import BundleOnDevice, DeviceBundles
+from drlctl.serving.device_policy import PolicyLoader, RunningPolicy
 from drlctl.serving.generalist import generalist_for
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.machine import read_machine
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.site import founding
@@ -101,11 +102,11 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
-def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(tmp_path: Path, allowance: Allowance, variant: str) -> None:
+def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
     bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]))
-    save_bundle(bundle, tmp_path / "bundle")
-    for policy in (BundleOnDevice(bundle), DeviceBundles(tmp_path / "bundle", allowance=allowance).own([OWN])):
+    loader = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance))
+    for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0)):
         device = start_device(allowance, policy=policy, upstream=False)
         (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
         assert run.variant == variant
@@ -145,6 +146,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
     for number, (setting, variants) in enumerate(changes, 1):
         done = CliRunner().invoke(app, ["init", "digits-cnn", "--site", str(tmp_path), "--set", f"workload.{setting}"])
         assert done.exit_code == 0, done.exception
-        decisions = releases.bundle(releases.read(number).release).manifest.cost_model.decisions
+        release = releases.read(number).release
+        decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
     assert node_config(tmp_path / "node", read_machine(tmp_path / "node")).allowance == Allowance(0, ("int8",))

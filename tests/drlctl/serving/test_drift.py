@@ -14,17 +14,15 @@ from msgspec.structs import replace
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.ranges import LinkRange
-from drlctl.runtime.messages import Decided, DecisionOrigin, DeviceReport, LinkView, Message, NodeTelemetry, Observation
+from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
 from drlctl.runtime.profiling.profile import Cores
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.snapshot import snapshot
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import SILENT_S, Supervisor
-from drlctl.serving.drift import link_times
-from drlctl.serving.fallback import DeviceFallback
-from tests.drlctl.serving.world import World, device_of, learned, make_pair, released, rule_bundle, share_on, supervised, true_model
+from drlctl.serving.drift import DriftWatch, link_times
+from tests.drlctl.serving.world import World, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -85,7 +83,7 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
     world.slowdowns = {"uplink": 10}
     world.run(3)
     assert beyond(supervisor).keys() == {"uplink"}
-    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"] * 2, "device and controller"
+    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
     assert {each.decided_by for each in world.run(1)} == {"fallback"}
     assert {each.decided_by for each in other.run(3)} == {"policy"}
     assert not beyond(supervisor, "device (2)")
@@ -161,18 +159,21 @@ def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
     assert share_on("device", world.run(5)) > 0.9
 
 
-def test_a_device_without_a_controller_corrects_its_fallback() -> None:
-    fallback = DeviceFallback(true_model())
+def test_drift_is_reported_but_does_not_displace_a_rule() -> None:
+    supervisor = Supervisor(released(rule_bundle(), chooser="greedy"), Metrics(lambda: True))
+    world = device_of(supervisor, b"first")
+    world.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in world.run(5)} == {"policy"}
+    assert "edge" in beyond(supervisor)
 
-    def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
-        if isinstance(message, Observation):
-            return [(Decided(request_id=0, decision=fallback(message)), NO_PAYLOAD)]
-        fallback.read(message, at_s)
-        return []
 
-    world = World(exchange, {"edge": 15})
-    assert share_on("edge", world.run(0.25)) == 1
-    assert share_on("edge", world.run(5)) < 0.05
+def test_the_requests_for_another_model_are_no_drift_of_the_load() -> None:
+    for model, parts in (("digits-cnn", {"load"}), ("other", set())):
+        watch = DriftWatch(replace(true_model(), shortest_gap_s=1.0))
+        origins = (DecisionOrigin(observation=make_observation(model=model), reason="policy"),) * 30
+        for at_s in range(10):
+            watch.read(DeviceReport(name="d", emulated=False, nodes=(), links=(), ended=(), origins=origins), at_s)
+        assert watch.beyond == parts
 
 
 ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.0, 5e-324, 0.01, 1e6])
@@ -191,11 +192,12 @@ def test_no_report_breaks_the_controller_or_its_page(
     link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)
     report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
     seen = replace(make_observation(file_bytes=count), request_id=ended.request_id, links=(link, link), deadline_s=delay_s)
-    report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", turn=count),))
-    supervisor.offer(learned(rule_bundle(made_at="2021")))
+    report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", digest=rule_bundle().manifest.digest, turn=count),))
+    drift = Drift(part="edge", expected_s=1e6, measured_s=max(busy_s, 1e-9), is_beyond_limit=True)
+    report = replace(report, drift=(drift,))
+    supervisor.offer(released(rule_bundle(made_at="2021")))
     for at_s in range(1, 25):
-        supervisor.answer(Sender(b"first"), seen)
         supervisor.read(Sender(b"first"), report, at_s)
     json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
-    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests.entries()[-1], true_model())])
+    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)])
     assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "policy"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Breakdown, Decided, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
+from drlctl.runtime.messages import Breakdown, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
@@ -20,9 +20,10 @@ from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
-from drlctl.serving.decisions import prepare
-from drlctl.serving.device_policy import BundleOnDevice
+from drlctl.serving.device_policy import RunningPolicy
 from drlctl.serving.generalist import generalist_for
+from drlctl.serving.model_policy import ModelPolicy
+from tests.drlctl.serving.world import released
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest
 
@@ -45,7 +46,7 @@ def hear(device: DeviceMachine, at_s: float, **slowdowns: float) -> None:
 
 
 def started(slowdown: float, *, upstream: bool = True) -> DeviceMachine:
-    device = make_device(policy=BundleOnDevice(bundle()), upstream=upstream)
+    device = make_device(policy=RunningPolicy(ModelPolicy(bundle())), upstream=upstream)
     device.handle(Tick(at_s=0.7, speeds=speeds(slowdown)))
     return device
 
@@ -97,7 +98,7 @@ def test_a_slow_device_expects_its_backlog_before_it_has_computed() -> None:
 @pytest.mark.parametrize(("reported", "used_s", "beyond"), [(5.0, 12, set()), (1.0, 12, {"edge"}), (1.0, 2, set())])
 def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: float, used_s: float, beyond: set[str]) -> None:
     """It takes five times as long as it says.  Its report changes three seconds later, or never.  Old requests prove nothing."""
-    watch = BundleOnDevice(bundle()).fallback
+    watch = RunningPolicy(ModelPolicy(bundle())).fallback
     observation = replace(make_observation(deadline_s=2.0), model=MANIFEST.model)
     parts = Breakdown(compute_s=(0.0, 5 * 0.031, 0.0))
     outcome = Outcome(request_id=1, status="ok", decision=decision((0, 3)), exit=1, latency_s=0.9, deadline_s=2.0, breakdown=parts)
@@ -113,30 +114,25 @@ def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: 
 
 
 @pytest.mark.parametrize(("own", "version", "cuts"), [(20.0, MANIFEST.version, (0, 3)), (20.0, "before", (0, 3)), (0.05, "", (3, 3))])
-def test_the_controller_decides_as_the_device(own: float, version: str, cuts: tuple[int, int]) -> None:
+def test_the_policy_follows_the_speeds(own: float, version: str, cuts: tuple[int, int]) -> None:
     """The speed for another version stands in while a new one is measured."""
     nodes = (NodeTelemetry(tier="device", speeds=speeds(own, version)), NodeTelemetry(tier="edge", speeds=speeds(1.0)))
     observation = replace(make_observation(cloud__reachable=False, deadline_s=2.0, uplink__delay_s=0.03), model=MANIFEST.model)
-    policy = BundleOnDevice(bundle())
+    policy = RunningPolicy(ModelPolicy(bundle()))
     policy.fallback.follow(nodes)
-    supervisor = Supervisor(prepare(bundle()), Metrics(lambda: True))
-    supervisor.read(Sender(b"a"), DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=()), 0.0)
-    answer = supervisor.answer(Sender(b"a"), observation).message
-    assert isinstance(answer, Decided)
-    assert answer.decision == policy.decide(observation).decision
-    assert answer.decision.cuts == cuts
+    assert policy.decide(observation).decision.cuts == cuts
 
 
 @pytest.mark.parametrize("own", [1 / MAX_SLOWDOWN, 0.05, 20.0, MAX_SLOWDOWN])
 def test_the_page_explains_a_decision_with_the_speeds_that_the_device_had(own: float) -> None:
     nodes = (NodeTelemetry(tier="device", speeds=speeds(own), cores=1 << 40), NodeTelemetry(tier="edge", speeds=speeds(1.0)))
     observation = replace(make_observation(cloud__reachable=False, deadline_s=2.0), model=MANIFEST.model)
-    policy = BundleOnDevice(bundle())
+    policy = RunningPolicy(ModelPolicy(bundle()))
     policy.fallback.follow(nodes)
     ended = ended_of(1, Outcome(request_id=1, status="ok", decision=policy.decide(observation).decision, exit=1, deadline_s=2.0))
     origin = DecisionOrigin(observation=observation, reason="policy", digest=bundle().manifest.digest)
-    supervisor = Supervisor(prepare(bundle()), Metrics(lambda: True))
+    supervisor = Supervisor(released(bundle()), Metrics(lambda: True))
     supervisor.read(Sender(b"a"), DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=(ended,), origins=(origin,)), 0.0)
-    candidates = explain(supervisor.history.requests.entries()[-1], bundle().manifest.cost_model).candidates
+    candidates = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies).candidates
     assert max(candidates, key=lambda one: one.preference or 0.0).is_chosen
     assert max(one.parts_s[0] for one in candidates) == pytest.approx(own * 0.031)

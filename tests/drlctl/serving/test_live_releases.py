@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from drlctl.agents.learned.bundle import Bundle, save_bundle
+from drlctl.agents.learned.bundle import Bundle
 from drlctl.fronts.http.front import HttpFront
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.release import Release, ReleasedMove, is_signed_by
+from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
@@ -32,9 +32,9 @@ from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.controller.release_source import ReleaseSource
-from drlctl.serving.device_policy import DeviceBundles
+from drlctl.serving.device_policy import PolicyLoader
 from drlctl.serving.http_status import PagesConfig
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.node_metrics import NodeHealth
 from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, publish, publish_move
 from drlctl.system.client import Client
@@ -43,7 +43,6 @@ from drlctl.workflows.releasing import RolloutEnd, end_of
 from drlctl.workflows.site import moving
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
-from tests.drlctl.serving.world import rule_bundle
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 from tests.runtime.node.test_process import serving
 
@@ -75,7 +74,7 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
 @pytest.fixture
 def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
     make_keys(tmp_path / "site" / "keys")
-    publish(tmp_path / "site", [versions[0].folder], versions[0].bundle)
+    publish(tmp_path / "site", [versions[0].folder], [ModelPolicy(versions[0].bundle)])
     return tmp_path / "site"
 
 
@@ -91,7 +90,7 @@ def joined(
         store_dir=str(site.parent / tier),
         **more,
     )
-    return serving(config, DeviceBundles(keys=site / "keys"))
+    return serving(config, PolicyLoader(config))
 
 
 def red_picture() -> bytes:
@@ -128,7 +127,7 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
             return view.present == number and not view.behind
 
         assert idle.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
-        publish(site, [new.folder], new.bundle, "direct")
+        publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct")
         until(lambda: has_asked_and_runs(2), 60.0)
         assert (answers[0], answers[-1], set(answers)) == ((old.version, "c"), (new.version, "x"), right)
         assert idle.infer(red_picture(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").answer == "x"
@@ -158,7 +157,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
         joined(site, "device", controller.address) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
-        _, order = publish(site, [broken], generalist_bundle(broken), "trial")
+        _, order = publish(site, [broken], [ModelPolicy(generalist_bundle(broken))], "trial")
 
         def ask() -> RolloutEnd | None:
             with contextlib.suppress(DrlctlError):
@@ -237,7 +236,7 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
         return publish_move(site, ReleasedMove(source=source, source_key="key", target=target, target_address=f"tcp://{target}:1"))
 
     assert carried_out(*order_move("hall", "yard")) == [("hall", "yard")]
-    waiting = publish(site, [versions[1].folder], versions[1].bundle)
+    waiting = publish(site, [versions[1].folder], [ModelPolicy(versions[1].bundle)])
     with pytest.raises(InvalidRelease, match="release 3 is on its way"):
         order_move("shed", "yard")
     assert carried_out(*waiting) == [("hall", "yard")]
@@ -246,28 +245,13 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
     assert carried_out(*order_move("yard", "hall")) == [("shed", "yard"), ("yard", "hall")]
 
 
-def test_a_learners_bundle_becomes_a_signed_release_with_the_present_models(site: Path) -> None:
-    folder, keys, learning = ReleaseFolder(site), site / "keys", site.parent / "learning"
-    models = folder.read(1).release.models
-    with folder.writing():
-        folder.order(folder.add("operator", models, rule_bundle(), Keyring(keys).own).release.number, "direct")
-    make_keys(site.parent / "learner")
-    learner = Keyring(site.parent / "learner").own
-    allow(keys, "learner", learner.public, ("learner",), "congested")
-    save_bundle(rule_bundle(made_at="2021"), learning / "candidate", learner)
-    with contextlib.closing(ReleaseSource(None, site, learning, keys)) as source:
-        release, file = source.learned(source.first).loaded.stored
-    assert (release.number, release.author, release.models) == (3, "learner", models)
-    assert is_signed_by(folder.store.read(file.sha256), {Keyring(keys).own.public})
-
-
 def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site: Path, versions: tuple[Built, Built]) -> None:
     old, new = versions
     folder = ReleaseFolder(site)
     with pytest.raises(InvalidBundle, match=f"got version {new.version}"):
-        publish(site, [new.folder], None)
+        publish(site, [new.folder], [])
     for _ in range(NUM_KEPT + 1):
-        publish(site, [new.folder], new.bundle)
+        publish(site, [new.folder], [ModelPolicy(new.bundle)])
     assert folder.numbers() == list(range(3, NUM_KEPT + 3))
     assert not folder.store.read(stored_files(load_manifest(old.folder))[0].sha256)
     folder.check_files(folder.read(3))
@@ -281,12 +265,12 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
             return done.stderr
         folder = ReleaseFolder(site)
         made = folder.read(folder.present()).release
-        return f"{' '.join(made.versions)}: {folder.bundle(made).manifest.cost_model.model}"
+        return f"{' '.join(made.versions)}: {' '.join(made.policies)}"
 
-    assert release(str(digits_model)) == "net digits-cnn: net"
+    assert release(str(digits_model)) == "net digits-cnn: net digits-cnn"
     assert release("--remove", "digits-cnn") == "net: net"
     assert "unknown model of the site 'digits-cnn'" in release("--remove", "digits-cnn")
-    assert "`drlctl release MODEL --remove net --no-trial`" in release("--remove", "net")
+    assert "a release needs a model" in release("--remove", "net")
     assert "a removal has no trial" in release(str(digits_model), "--remove", "net")
     assert release(str(digits_model), "--remove", "net", "--no-trial") == "digits-cnn: digits-cnn"
 
@@ -294,7 +278,7 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
 def test_a_changed_release_is_refused(site: Path) -> None:
     path = site / "releases" / "1.json"
     signers = Keyring(site / "keys").signers()
-    assert ReleaseFolder(site).read(1, signers).release.author == "operator"
-    path.write_bytes(path.read_bytes().replace(b'"operator"', b'"learner"'))
+    assert ReleaseFolder(site).read(1, signers).release.number == 1
+    path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
     with pytest.raises(InvalidRelease, match="was changed"):
         ReleaseFolder(site).read(1, signers)

@@ -97,7 +97,9 @@ def test_every_metric_has_values() -> None:
     """On a device with an edge above it."""
     health, drift = NodeHealth(), (Drift(part="edge", expected_s=0.01, measured_s=0.02),)
     health.update(
-        msgspec.structs.replace(served_device().status(0, 1.5), drift=drift, policy=PolicyView(digest="a", controller="connected"))
+        msgspec.structs.replace(
+            served_device().status(0, 1.5), drift=drift, policy=PolicyView(digests={"tiny": "a"}, controller="connected")
+        )
     )
     names = {family.name for family in text_string_to_metric_families(health.exposition().decode()) if family.samples}
     expected = {metric.name.removesuffix("_total") for metric in NODE_METRICS} - {"drlctl_node_model_loaded"}  # it has no model files

@@ -7,19 +7,26 @@ import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from pathlib import Path
 
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
+from drlctl.agents.learned.bundle import Bundle, pack_bundle
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, TrainingConfig
 from drlctl.experiments.running.placement import placement
 from drlctl.runtime.artifacts.manifest import StoredFile
-from drlctl.runtime.artifacts.release import Release, ReleasedBundle, ReleasedModel, StoredRelease, read_release, write_release
+from drlctl.runtime.artifacts.release import (
+    Release,
+    ReleasedModel,
+    ReleasedPolicy,
+    StoredRelease,
+    read_release,
+    write_release,
+)
+from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     CHUNK_BYTES,
     TIERS,
@@ -39,7 +46,6 @@ from drlctl.runtime.messages import (
     Pong,
     Rollout,
 )
-from drlctl.runtime.messages.releases import Author
 from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.releases import HeldRelease, Releases
 from drlctl.runtime.protocol.events import Instruction, LoadRelease, ReleaseLoaded
@@ -49,12 +55,14 @@ from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.serving.choosers import Chooser
+from drlctl.serving.controller.candidate import LoadedRelease
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
-from drlctl.serving.decisions import LoadedPolicy, prepare
-from drlctl.serving.device_policy import BundleOnDevice
+from drlctl.serving.device_policy import RunningPolicy
+from drlctl.serving.model_policy import ModelPolicy, open_policy, pack_policy
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
@@ -93,21 +101,24 @@ _NUMBERS = itertools.count(1)
 MODELS = HostedModels([replace(tiny_manifest(), model="digits-cnn")]).in_use
 
 
-def released(bundle: Bundle, author: Author = "operator", version: str = "") -> LoadedPolicy:
+def released(bundle: Bundle, version: str = "", chooser: str = "") -> LoadedRelease:
     """The bundle in a new release.  `version`: of its model; empty for a release without models."""
 
     def keep(data: bytes) -> StoredFile:
         FILES[sha256 := hashlib.sha256(data).hexdigest()] = data
         return StoredFile(path="file", sha256=sha256, num_bytes=len(data))
 
-    policy = ReleasedBundle(digest=bundle.manifest.digest, created_at="", files=tuple(map(keep, bundle.files)))
-    models = (ReleasedModel(model="digits-cnn", version=version, manifest=keep(b"")),) if version else ()
-    release = Release(number=next(_NUMBERS), author=author, models=models, bundle=policy)
-    return prepare(bundle, StoredRelease(release, keep(write_release(release, None))))
+    policy = ModelPolicy(bundle, chooser)
+    name = policy.cost_model.model
+    digest, files = pack_policy(policy)
+    models = (ReleasedModel(model=name, version=version, manifest=keep(b"")),) if version else ()
+    stored = ReleasedPolicy(digest=digest, files=tuple(map(keep, files)), chooser=chooser)
+    release = Release(number=next(_NUMBERS), models=models, policies={name: stored})
+    return LoadedRelease(StoredRelease(release, keep(write_release(release, None))), {name: policy})
 
 
-def learned(bundle: Bundle) -> LoadedPolicy:
-    return released(bundle, "learner")
+def digest_of(loaded: LoadedRelease) -> str:
+    return loaded.policies["digits-cnn"].digest
 
 
 Exchange = Callable[[Message, float], list[tuple[Message, Payload]]]
@@ -152,7 +163,7 @@ class World:
             report = replace(empty, ended=ended, origins=origins, release=self.releases.view)
             for policy in self.policies.held:
                 policy.fallback.read(report, self.now_s)
-            self._send(report)
+            self._send(replace(report, drift=self.policies.present[seen.model].fallback.drift))
             every += ended
         return every
 
@@ -172,17 +183,17 @@ class World:
 
     def _perform(self, instructions: list[Instruction]) -> None:
         for ref in (instruction.ref for instruction in instructions if isinstance(instruction, LoadRelease)):
-            files = [self._fetch(file.sha256, file.num_bytes) for file in read_release(self._fetch(ref.sha256, ref.num_bytes)).bundle.files]
-            policy = BundleOnDevice(open_bundle(BundleFiles(*files), Path()), ref.max_drift)
-            self._perform(self.releases.on_loaded(ReleaseLoaded(ref=ref, policy=policy, at_s=self.now_s), MODELS))
+            stored = read_release(self._fetch(ref.sha256, ref.num_bytes)).policies["digits-cnn"]
+            policy = open_policy(stored.chooser, [self._fetch(file.sha256, file.num_bytes) for file in stored.files])
+            chooser = Chooser(policy.chooser, policy.cost_model, policy.cost_model) if policy.chooser else None
+            policies = {"digits-cnn": RunningPolicy(policy, ref.max_drift, chooser)}
+            self._perform(self.releases.on_loaded(ReleaseLoaded(ref=ref, policies=policies, at_s=self.now_s), MODELS))
 
     def _decide(self, seen: Observation) -> tuple[Decision, DecidedBy, DecisionOrigin]:
-        if (assigned := self.policies.assign(seen.model, "")).policy is None:
-            ((answer, _),) = self._send(seen)
-            return answer.decision, answer.decided_by, DecisionOrigin(observation=seen, reason=answer.reason)
+        assigned = self.policies.assign(seen.model, "")
         decision, reason, _ = assigned.policy.decide(seen)
         origin = DecisionOrigin(observation=seen, reason=reason, digest=assigned.policy.digest, turn=assigned.turn)
-        return decision, "policy" if reason == "policy" else "fallback", origin
+        return decision or assigned.policy.fallback(seen), "policy" if reason == "policy" else "fallback", origin
 
     def _request(self, seen: Observation) -> tuple[Ended, DecisionOrigin]:
         self.number += 1
@@ -215,12 +226,10 @@ def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tupl
     return supervisor, device_of(supervisor, b"first")
 
 
-def device_of(supervisor: Supervisor, connection: bytes) -> World:
-    sender = Sender(connection)
+def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None = None) -> World:
+    sender = Sender(connection, holder)
 
     def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
-        if isinstance(message, Observation):
-            return [(supervisor.answer(sender, message).message, NO_PAYLOAD)]
         if isinstance(message, ChunkQuery):
             data = FILES[message.sha256]
             chunk = Chunk(sha256=message.sha256, offset=message.offset, num_bytes=len(data))

@@ -1,4 +1,4 @@
-"""Tests of two devices that share an edge, a cloud and a learned controller."""
+"""Tests of two devices that share an edge and a cloud."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from drlctl.agents.learned.bundle import save_bundle
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.experiments.running.rollout import PlayedEpisode, RemotePolicy, run_episode, run_on_all_devices
+from drlctl.experiments.running.rollout import PlayedEpisode, run_episode, run_on_all_devices
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.drlctl.bundles import make_bundle
-from tests.drlctl.processes import daemon
 
 pytestmark = pytest.mark.live
 
@@ -40,13 +39,9 @@ def first(digits_model: Path) -> Iterator[LiveSystem]:
         yield system
 
 
-@pytest.fixture(scope="module")
-def learned(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RemotePolicy]:
-    """A daemon with a bundle."""
-    folder = tmp_path_factory.mktemp("learned") / "bundle"
-    save_bundle(make_bundle(), folder)
-    with daemon(folder, "--max-drift", "inf") as running:
-        yield RemotePolicy(name="learned", endpoint=running.address)
+@pytest.fixture
+def learned() -> BundlePolicy:
+    return BundlePolicy(make_bundle())
 
 
 def check(episode: PlayedEpisode, num_requests: int = SCENARIO.workload.num_requests) -> None:
@@ -55,14 +50,14 @@ def check(episode: PlayedEpisode, num_requests: int = SCENARIO.workload.num_requ
     assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {("ok", "controller")}
 
 
-def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSystem, learned: RemotePolicy) -> None:
-    """One daemon decides for two devices at the same time."""
+def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSystem, learned: BundlePolicy) -> None:
+    """One policy decides for two devices at the same time."""
     episode = run_on_all_devices(first, learned, 1, num_requests=SCENARIO.num_requests)
     check(episode, SCENARIO.num_requests)
     assert any(outcome.link_bytes[0] for outcome in episode.outcomes)
 
 
-def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: RemotePolicy) -> None:
+def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: BundlePolicy) -> None:
     """One device can start short episodes while another runs a long one."""
     (second,) = first.other_devices
     short = msgspec.structs.replace(second.scenario, workload=msgspec.structs.replace(SCENARIO.workload, num_requests=2))
@@ -70,9 +65,7 @@ def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSyste
         episode = pool.submit(run_episode, first, learned, 3)
         num_begun = 0
         while not episode.done():
-            step = second.reset(num_begun, learned.endpoint)
-            while not step.outcomes and not episode.done():
-                step = second.wait()
+            run_episode(second, BundlePolicy(make_bundle()), num_begun)
             num_begun += 1
         check(episode.result())
     assert num_begun > 1

@@ -26,20 +26,17 @@ from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.profiler import measure_profile
 from drlctl.runtime.progress import silent
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.fallback import DeviceFallback
 from drlctl.system.answers import RequestFailed
 from drlctl.system.client import Client
 from drlctl.system.profiles import find_pair, new_profile_path, profile_path
 from drlctl.system.status import status_of
 from drlctl.workflows.modelling.building import add_model, build_model
-from tests.drlctl.bundles import make_cost_model
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.system.test_profiles import MINE
 from tests.runtime.live_helpers import wait_for_all_tiers
@@ -116,12 +113,6 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
     with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):
         check_versions(after, report)
-
-
-def test_a_device_does_not_start_with_the_fallback_of_another_version() -> None:
-    fallback = DeviceFallback(replace(make_cost_model("net"), model_version="trained"))
-    with pytest.raises(InvalidProfile, match="is for version trained of 'net'"):
-        NodeLoop(node("device", add()), fallback)
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:

@@ -19,7 +19,7 @@ from drlctl.envs.workload import draw_requests
 from drlctl.experiments.results.records import RecordWriter, by_policy, read_records
 from drlctl.experiments.running.evaluate import Evaluation, evaluate, for_evaluation, schedule
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
-from drlctl.experiments.running.rollout import EvaluatedPolicy, RemotePolicy
+from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.topology import Topology
@@ -83,9 +83,9 @@ class Device(QueueSystem):
         super().__init__(SCENARIO)
         self.other_devices, self._together = tuple(other_devices), together
 
-    def reset(self, seed: int, controller: str | None = None) -> SystemStep:
+    def reset(self, seed: int) -> SystemStep:
         self._together.wait(timeout=10.0)
-        return super().reset(seed, controller)
+        return super().reset(seed)
 
 
 def test_all_devices_run_an_episode_at_the_same_time() -> None:
@@ -273,8 +273,8 @@ def test_progress_counts_up() -> None:
 
 def test_remote_and_local_policies_run_together() -> None:
     """Remote and local policies run in one evaluation, and both have the device's decision time."""
-    policies: dict[str, EvaluatedPolicy] = {"learned": RemotePolicy(name="bundle", endpoint="tcp://d:1"), "edge-only": Fixed("e", EDGE)}
-    evaluated = evaluate(SCENARIO, lambda: QueueSystem(SCENARIO, controllers={"tcp://d:1": ShortestQueue()}), policies, (1,))
+    policies: dict[str, EvaluatedPolicy] = {"learned": OnDevice(name="bundle"), "edge-only": Fixed("e", EDGE)}
+    evaluated = evaluate(SCENARIO, lambda: QueueSystem(SCENARIO, released=ShortestQueue()), policies, (1,))
     groups = by_policy(evaluated.records)
     assert {record.decision_s for record in groups["learned"]} == {0.001}
     assert {record.thinking_s for record in groups["learned"]} == {None}

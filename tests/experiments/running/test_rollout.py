@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.system import SystemStep
-from drlctl.experiments.running.rollout import RemotePolicy, run_episode
+from drlctl.experiments.running.rollout import OnDevice, run_episode
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision
 from tests.experiments.worlds import DEVICE, EDGE, Breaking, Coin, Fixed, QueueSystem, ShortestQueue, Undecided, toy_scenario
@@ -28,22 +28,16 @@ def test_the_same_seed_plays_the_same_episode() -> None:
     assert first.outcomes == again.outcomes
 
 
-def test_a_remote_policy_decides_as_the_same_policy_here() -> None:
-    """A remote policy gives the same episode as the same local one."""
+def test_a_released_policy_decides_as_the_same_policy_here() -> None:
+    """A released policy gives the same episode as the same local one."""
     scenario = toy_scenario()
-    hosted = QueueSystem(scenario, controllers={"tcp://daemon:1": ShortestQueue()})
-    remote = run_episode(hosted, RemotePolicy(name="learned", endpoint="tcp://daemon:1"), seed=3, num_requests=60)
+    hosted = QueueSystem(scenario, released=ShortestQueue())
+    remote = run_episode(hosted, OnDevice(name="learned"), seed=3, num_requests=60)
     local = run_episode(QueueSystem(scenario), ShortestQueue(), seed=3, num_requests=60)
     local_decisions = {outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in local.outcomes}
     assert {outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in remote.outcomes} == local_decisions
     assert remote.choices == {}
-    assert {outcome.decided_by for outcome in remote.outcomes} == {"controller"}
-
-
-def test_a_remote_episode_ends_without_knowing_its_length() -> None:
-    """A remote episode ends without a given number of requests."""
-    hosted = QueueSystem(toy_scenario(), controllers={"tcp://daemon:1": ShortestQueue()})
-    assert len(run_episode(hosted, RemotePolicy(name="learned", endpoint="tcp://daemon:1"), seed=3).outcomes) == 60
+    assert {outcome.decided_by for outcome in remote.outcomes} == {"policy"}
 
 
 def test_every_outcome_is_counted() -> None:
@@ -68,7 +62,7 @@ def test_without_a_fallback_no_decision_is_an_error() -> None:
 
 
 def test_a_system_without_a_device_cannot_host() -> None:
-    """A remote policy is refused on a system without a device."""
+    """A released policy is refused on a system without a device."""
 
     class Plain:
         """Only what `System` asks for."""
@@ -84,8 +78,8 @@ def test_a_system_without_a_device_cannot_host() -> None:
         def close(self) -> None:
             """Nothing to release."""
 
-    with pytest.raises(InvalidInput, match="does not support remote policies"):
-        run_episode(Plain(), RemotePolicy(name="r", endpoint="tcp://x:1"), seed=1)
+    with pytest.raises(InvalidInput, match="has no released policy"):
+        run_episode(Plain(), OnDevice(name="r"), seed=1)
 
 
 class Twice(QueueSystem):

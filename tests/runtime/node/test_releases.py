@@ -10,7 +10,6 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import (
     ManifestQuery,
     NodeTelemetry,
-    Observation,
     Outcome,
     Pong,
     ReleaseRef,
@@ -65,7 +64,7 @@ def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:
 
 def loaded(ref: ReleaseRef, manifest: Manifest, policy: FixedPolicy | None = None, at_s: float = 1.0) -> ReleaseLoaded:
     model = ModelCopied(key=f"tiny@{manifest.version}", manifest=manifest)
-    return ReleaseLoaded(ref=ref, models=(model,), policy=policy, at_s=at_s)
+    return ReleaseLoaded(ref=ref, models=(model,), policies={"tiny": policy} if policy else {}, at_s=at_s)
 
 
 def with_both(node: Machine, policies: tuple[FixedPolicy | None, FixedPolicy | None] = (None, None)) -> Machine:
@@ -175,7 +174,7 @@ def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_
             device.handle(ReleaseLoaded(ref=SECOND, error="no space", at_s=at_s))
     assert tried_at_s == [3, 7, 15, 31, 63, 123, 183]
     policy = device.status(0, 200.0).policy
-    assert (policy.digest, policy.trouble) == ("a" * 64, "cannot use its controller's release: no space")
+    assert (policy.digests["tiny"], policy.trouble) == ("a" * 64, "cannot use its controller's release: no space")
     assert of_kind(LoadRelease, second(device, 300.0))
     device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 300.0))
     assert device.status(0, 300.0).policy.trouble == ""
@@ -187,9 +186,3 @@ def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
     assert of_kind(CancelLoad, tell(edge, Rollout(present=SECOND)))
     out = edge.handle(ReleaseLoaded(ref=THIRD, error="stopped", at_s=1.0))
     assert (of_kind(LoadRelease, out), edge.node.releases.view.error) == ([LoadRelease(ref=SECOND)], "")
-
-
-def test_a_controller_with_a_policy_in_python_is_asked_again() -> None:
-    device = device_with_both()
-    assert of_kind(KeepRelease, tell(device, Rollout())) == [KeepRelease(ref=None)]
-    assert [type(message) for message in sent(ask(device, 1, ""), "controller")] == [Observation]

@@ -70,7 +70,7 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (WORK, {"peer"}),
         (START, {"trainer"}),
         (MEASURE, {"trainer"}),
-        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "learner", "operator"}),
+        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "operator"}),
         (ManifestQuery(request_id=1, model="m"), {"client", "trainer"}),
         (ChunkQuery(sha256="a" * 64, offset=0), set()),
         (Leaving(), {"peer"}),

@@ -181,7 +181,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
         ),
         [],
     ),
-    (ControllerReport(request_id=1, pid=1, bundle="b", digest="d", model="m", stopping=False, answers={"controller/policy": 1}), []),
+    (ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 1}), []),
     (FitStart(request_id=1, job=JOB, role="root", clients=("a", "b")), []),
     (FitReady(request_id=1, num_examples=10, num_parameters=1000), []),
     (FitQuery(request_id=1, job="j", since_round=3), []),

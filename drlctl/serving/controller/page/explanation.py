@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 import numpy as np
 
-from drlctl.agents.heuristics.generalist import Generalist
-from drlctl.agents.learned.network import MASKED_LOGIT
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.messages import PATH, Decision, DecisionOrigin, Observation
+from drlctl.envs.cost.speeds import at_speeds
+from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.messages import PATH, TIERS, Decision, DecisionOrigin, Observation
 from drlctl.serving.controller.history import DecisionBasis, Request
 from drlctl.serving.controller.page.snapshot import DecisionText, RequestRow, choice_of, decider_of, row_of
+from drlctl.serving.model_policy import ModelPolicy
 
 NUM_BEST = 4
 
@@ -47,7 +49,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     """The best ones, the best of each tier, and the chosen one."""
 
 
-def explain(request: Request, cost_model: CostModel) -> Explanation:
+def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanation:
     """Compute again what the policy computed for this request.  Any thread may call it."""
     origin = request.origin
     candidates = []
@@ -55,7 +57,7 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
         with np.errstate(all="ignore"):
             candidates = _candidates(origin, request.basis, request.ended.decision)
     return Explanation(
-        request=row_of(request, cost_model),
+        request=row_of(request, policies),
         decider=decider_of(request),
         deadline_s=request.ended.deadline_s,
         parts_s=request.ended.parts_s,
@@ -64,29 +66,28 @@ def explain(request: Request, cost_model: CostModel) -> Explanation:
     )
 
 
-def _learned_scores(observation: Observation, basis: DecisionBasis, raw: RawState) -> FloatArray | None:
-    """Scores of the cost model's decisions; None for a policy without any.  The policy is made anew, because another thread uses it."""
-    if basis.loaded.bundle is not None:
-        bundle = basis.loaded.bundle
-        return BundlePolicy(bundle if basis.cost_model.speeds is None else bundle.fitted(basis.cost_model)).scores(observation)
-    policy = getattr(basis.loaded.policy, "inner", None)
-    if not isinstance(policy, Generalist):
-        return None
-    scores = np.full(basis.cost_model.num_decisions, MASKED_LOGIT)
-    scores[[basis.cost_model.find(decision) for decision in policy.decisions]] = -Generalist(policy.cost_model).values(raw)[:, 0]
-    return scores
+def _fit_cost_model(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> CostModel:
+    """The catalogue with the device's speeds.  If a chooser took a decision outside of it, that one is added."""
+    model = basis.policy.bundle.manifest.cost_model
+    if taken is not None and taken.candidate() not in model and taken.candidate() in basis.policy.cost_model:
+        model = basis.policy.cost_model.restrict([*model.decisions, taken.candidate()])
+    model = at_speeds(model, basis.speeds)
+    if origin.reason != "drift":
+        return model
+    ratios = {drift.part: drift.ratio for drift in basis.drift if drift.model == model.model}
+    return model.slowed({tier: ratios.get(tier, 1.0) for tier in TIERS})
 
 
 def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> list[Candidate]:
-    model = basis.cost_model
+    model = _fit_cost_model(origin, basis, taken)
     raw = RawState.from_observation(origin.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
     scores = -with_queues
     preferences = None
-    if origin.reason == "policy" and (learned := _learned_scores(origin.observation, basis, raw)) is not None:
-        scores = learned
+    if origin.reason == "policy" and not basis.policy.chooser:
+        scores = BundlePolicy(basis.policy.bundle.fitted(model)).scores(origin.observation)
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
     best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}

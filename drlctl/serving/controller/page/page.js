@@ -62,7 +62,7 @@ function drawState({ devices, faults: own, drifts, losses, rollout, recent }) {
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
     losses.length && notice("warn", "Lost edge.", losses.map(sentence).join(" ")),
-    drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides, with the measured speeds.`),
+    drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides in place of a learned policy.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   if (faults.length) showState("bad", "Fault", notices);
@@ -249,7 +249,6 @@ function drawRequests() {
 }
 
 function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes, num_more_behind } }) {
-  if (!inUse) return fill("#release", small("A policy in Python has no release."));
   const rows = nodes.map(({ name, tier, release: { present: own, held = [] } }) => {
     const others = held.filter((number) => number !== own);
     const runs = html("span", own === inUse ? "" : "bad", own ? `runs release ${own}` : "has no release yet");
@@ -321,8 +320,9 @@ async function explain(number) {
 
 function draw() {
   document.body.classList.remove("offline");
-  fill("#subject", `Model ${snapshot.model} · policy ${snapshot.policy}`);
-  fill("#trained", snapshot.trained_for.length && `The policy was trained for ${snapshot.trained_for.join(" · ")}.`);
+  fill("#subject", Object.entries(snapshot.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
+  const trained = Object.entries(snapshot.trained_for).filter(([, parts]) => parts.length);
+  fill("#trained", trained.map(([model, parts]) => `The policy of ${model} was trained for ${parts.join(" · ")}.`).join(" "));
   for (const drawPart of [drawState, drawRoutes, drawTopology, drawCharts, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");

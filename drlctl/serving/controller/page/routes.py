@@ -42,7 +42,7 @@ def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
         if found is None:
             return PlainTextResponse("The controller keeps only the last requests, and has none with this number.\n", 404)
         return Response(
-            msgspec.json.encode(explain(found, supervisor.loaded.cost_model)), headers=PAGE_HEADERS, media_type="application/json"
+            msgspec.json.encode(explain(found, supervisor.loaded.policies)), headers=PAGE_HEADERS, media_type="application/json"
         )
 
     return {

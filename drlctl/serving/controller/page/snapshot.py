@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -16,6 +16,7 @@ from drlctl.serving.controller.history import SPAN_S, STEP_S, Event, Point, Requ
 from drlctl.serving.controller.roster import ReportingDevice
 from drlctl.serving.controller.summary import routes_of
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.route_map import losses
 
 SHOWN_REQUESTS = 10
@@ -65,9 +66,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """All that the page shows, except the explanation of a request."""
 
     at_s: float
-    model: str
-    policy: str
-    trained_for: list[str]
+    policies: dict[str, str]
+    """Model -> the name of its policy."""
+    trained_for: dict[str, list[str]]
+    """Model -> the machines and links of its policy's training."""
     rollout: RolloutView
     faults: list[str]
     """The first few, as `drifts`."""
@@ -95,17 +97,15 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 def snapshot(supervisor: Supervisor) -> Snapshot:
     """The present state.  Any thread may call it."""
     history = supervisor.history
-    loaded = supervisor.loaded
+    policies = supervisor.loaded.policies
     drift = supervisor.drift
     now_s = history.clock()
     requests = history.requests.entries()[::-1]
-    model = loaded.cost_model
     recent, recent_s = history.recent()
     by_device: dict[str, list[Request]] = {}
     for request in recent:
         by_device.setdefault(request.device, []).append(request)
     decisions = Counter(request.ended.decision for request in recent).most_common(SHOWN_DECISIONS)
-    bundle = loaded.bundle
     devices = list(supervisor.devices.copy().values())
     faults = {device.name: f"{device.name} {fault}" for device in devices if (fault := _fault(device))}
     drifting = supervisor.drifting
@@ -115,9 +115,8 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     routes = routes_of(supervisor, recent)
     return Snapshot(
         at_s=now_s,
-        model=model.model,
-        policy=f"{loaded.digest[:12]} for {bundle.manifest.provenance.scenario}" if bundle is not None else loaded.policy.name,
-        trained_for=bundle.manifest.provenance.hardware.describe() if bundle is not None else [],
+        policies={model: policy.chooser or policy.digest[:12] for model, policy in policies.items()},
+        trained_for={model: policy.bundle.manifest.provenance.hardware.describe() for model, policy in policies.items()},
         rollout=supervisor.view,
         faults=[*supervisor.limits.sentences(time.monotonic()), *faults.values()][:SHOWN_SENTENCES],
         drifts=drifts[:SHOWN_SENTENCES],
@@ -129,11 +128,11 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         losses=list(losses(routes).values())[:SHOWN_SENTENCES],
         recent=point_of(recent) if recent else None,
         recent_s=recent_s,
-        decisions=[(choice_of(decision, model), number) for decision, number in decisions],
+        decisions=[(_describe(decision, policies), number) for decision, number in decisions],
         deciders=Counter(map(decider_of, recent)).most_common(),
         points=history.points(),
-        latest=[row_of(request, model) for request in requests[:SHOWN_REQUESTS]],
-        missed=[row_of(request, model) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
+        latest=[row_of(request, policies) for request in requests[:SHOWN_REQUESTS]],
+        missed=[row_of(request, policies) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
         events=history.events.entries()[::-1],
     )
 
@@ -172,13 +171,13 @@ def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, d
     )
 
 
-def row_of(request: Request, cost_model: CostModel) -> RequestRow:
+def row_of(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
     """A request in short."""
     return RequestRow(
         number=request.number,
         at_s=request.at_s,
         device=request.device,
-        choice=choice_of(request.ended.decision, cost_model),
+        choice=_describe(request.ended.decision, policies),
         route=request.ended.route,
         status=request.ended.status,
         latency_s=request.ended.latency_s,
@@ -186,12 +185,21 @@ def row_of(request: Request, cost_model: CostModel) -> RequestRow:
     )
 
 
-def choice_of(decision: Decision | None, cost_model: CostModel) -> DecisionText:
-    """The tiers that compute, and the rest of the decision."""
+def _describe(decision: Decision | None, policies: Mapping[str, ModelPolicy]) -> DecisionText:
+    """A reported decision in words, with its model if there are several."""
     if decision is None:
         return DecisionText("no decision", "")
-    if decision.model != cost_model.model or decision.exit >= len(cost_model.exit_ends):
+    policy = policies.get(decision.model)
+    if policy is None or decision.exit >= len(policy.cost_model.exit_ends):
         return DecisionText(decision.model, decision.label())
+    text = choice_of(decision, policy.cost_model)
+    if len(policies) == 1:
+        return text
+    return DecisionText(text.place, f"{decision.model}: {text.detail}")
+
+
+def choice_of(decision: Decision, cost_model: CostModel) -> DecisionText:
+    """The tiers that compute, and the rest of the decision."""
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
     if cost_model.models:
@@ -203,8 +211,8 @@ def decider_of(request: Request) -> str:
     """The policy, rule or client whose decision was carried out."""
     by = request.ended.decided_by
     if by != "fallback":
-        return {"policy": "the policy", "controller": "the policy, in the controller", "client": "the client", "nobody": "nobody"}[by]
+        return {"policy": "the policy", "controller": "the client", "client": "the client", "nobody": "nobody"}[by]
     if request.origin is None:
         return "the fallback"
-    rule = "the queue price" if request.origin.reason in ("drift", "non_finite") else "the fallback"
+    rule = "the queue price" if request.origin.reason == "drift" else "the fallback"
     return f"{rule} ({request.origin.reason.replace('_', ' ')})"

@@ -13,7 +13,6 @@ from drlctl.runtime.messages import TrialTurn
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S
 from drlctl.serving.controller.trial import Trial, TrialState, Verdict
-from drlctl.serving.controller.votes import TrialRules
 
 USUAL_COST, MISS_COST = 0.3, 4.0
 
@@ -31,6 +30,8 @@ class Honest:
     """Standard deviation of the logarithm of a cost."""
     outage_s: tuple[float, float] = (0.0, 0.0)
     """All requests between these times fail."""
+    model: str = "model"
+    usual_cost: float = USUAL_COST
     num_requests: int = 0
     num_tried: int = 0
     _next_at_s: float = 0.0
@@ -46,9 +47,8 @@ class Honest:
             self.num_requests += 1
             self.num_tried += is_tried
             has_failed = draw.random() < self.failing[is_tried] or self.outage_s[0] < now_s < self.outage_s[1]
-            cost = MISS_COST if has_failed else USUAL_COST * draw.lognormvariate(0.0, self.spread) * (self.factor if is_tried else 1.0)
-            trial.reported(name, turn and turn.number, cost, has_failed=has_failed, is_of_candidate=is_tried)
-            trial.shadowed(name, USUAL_COST, USUAL_COST, is_drifting=False)
+            cost = MISS_COST if has_failed else self.usual_cost * draw.lognormvariate(0.0, self.spread) * (self.factor if is_tried else 1.0)
+            trial.add(name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True)
         self._turn = trial.turn_of(name)
 
 
@@ -59,9 +59,9 @@ def idle(*_: object) -> None:
     """A device that is connected, and has no requests."""
 
 
-def run(rules: TrialRules, devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[Verdict, float]:
+def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[Verdict, float]:
     """The verdict and its time.  `restart_every`: after so many reports, a new Trial with another clock reads the saved state."""
-    trial = Trial(MISS_COST, rules)
+    trial = Trial(MISS_COST)
     named = {f"device {number}": (device, random.Random(f"{seed} {number}")) for number, device in enumerate(devices)}
     offset_s = 0.0
     for step in range(1, 100_000):
@@ -72,6 +72,6 @@ def run(rules: TrialRules, devices: list[Device], seed: int = 0, restart_every: 
         if trial.verdict is not None:
             return trial.verdict, now_s
         if restart_every and step % restart_every == 0:
-            trial = Trial(MISS_COST, rules, msgspec.json.decode(msgspec.json.encode(trial.state), type=TrialState))
+            trial = Trial(MISS_COST, msgspec.json.decode(msgspec.json.encode(trial.state), type=TrialState))
             offset_s -= 1000.0
     raise AssertionError("no verdict")

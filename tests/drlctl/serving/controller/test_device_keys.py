@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-from pathlib import Path
 
 import pytest
 
-from drlctl.agents.learned.bundle import save_bundle
-from drlctl.runtime.keys.keyring import Holder, Keyring, allow, make_keys
-from drlctl.runtime.messages import DeviceReport, StatusQuery
-from drlctl.runtime.transport.sockets import Context
+from drlctl.runtime.keys.keyring import Holder
+from drlctl.runtime.messages import DeviceReport
 from drlctl.serving.controller.history import FairLog
-from drlctl.serving.controller.recorder import read_recorded
 from drlctl.serving.controller.roster import MAX_DEVICES, Sender
 from drlctl.serving.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
-from tests.drlctl.processes import Asker, daemon, until
-from tests.drlctl.serving.world import World, device_on, rule_bundle, supervised
+from tests.drlctl.serving.world import World, device_of, digest_of, released, rule_bundle, supervised
 
 
 def report_of(name: str) -> DeviceReport:
@@ -70,47 +64,24 @@ def test_a_key_that_has_had_its_time_waits_for_the_next_period() -> None:
     assert not shares.is_used_up("liar", PERIOD_S)
 
 
-@pytest.mark.live
-def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate() -> None:
     """The liar reports first and most, under the others' names, that the present policy is dear."""
-    names = ["a", "b", "c", "liar"]
-    keys = tmp_path / "controller"
-    for name in ("controller", "learner", *names):
-        make_keys(tmp_path / name)
-    for name in names:
-        allow(keys, name, Keyring(tmp_path / name).own.public, ("peer",))
-    learner = Keyring(tmp_path / "learner").own
-    allow(keys, "learner", learner.public, ("learner",), "congested")
-    present = save_bundle(rule_bundle(), tmp_path / "bundle", Keyring(keys).own).manifest.digest
-    with contextlib.ExitStack() as stack:
-        process = stack.enter_context(daemon(tmp_path / "bundle", "--keys", str(keys), "--learning", str(tmp_path / "learning")))
+    supervisor, _ = supervised()
+    present = digest_of(supervisor.loaded)
+    numbers = itertools.count()
 
-        def connect(name: str, claimed: str) -> World:
-            asker = Asker(stack.enter_context(Context(str(tmp_path / name))), process.address)
-            stack.callback(asker.dealer.close)
-            world = device_on(asker)
-            world.name = claimed
-            world.hidden_joules = lambda origin: 5.0 * ((origin.digest == present) == (name == "liar"))
+    def connect(name: str, claimed: str) -> World:
+        world = device_of(supervisor, b"%d" % next(numbers), holder_of(name))
+        world.name = claimed
+        world.hidden_joules = lambda origin: 5.0 * ((origin.digest == present) == (name == "liar"))
+        return world
+
+    worlds = [*(connect("liar", claimed) for claimed in "abcab"), *(connect(name, "device") for name in "abc")]
+    supervisor.offer(released(rule_bundle(made_at="2021")))
+    while supervisor.view.candidate:
+        for world in worlds:
+            assert world.now_s < 200
             world.run(0.25)
-            return world
-
-        liars = [connect("liar", claimed) for claimed in "abcab"]
-        honest = [connect(name, "device") for name in "abc"]
-        operator = Asker(stack.enter_context(Context(str(keys))), process.address)
-        stack.callback(operator.dealer.close)
-
-        def has_after_reports(text: str, worlds: list[World]) -> bool:
-            for world in worlds:
-                world.run(0.25)
-            return text in operator.ask(StatusQuery(request_id=1)).rollout.news
-
-        save_bundle(rule_bundle(made_at="2021-01-01T00:00:00+00:00"), tmp_path / "learning" / "candidate", learner)
-        until(lambda: has_after_reports("shadow", honest))
-        until(lambda: has_after_reports("on trial", liars + honest), 60.0)
-        for liar in itertools.islice(itertools.cycle(liars), 520):
-            liar.run(0.25)
-        assert has_after_reports("on trial: 0% done", [])
-        until(lambda: has_after_reports("rolled back", liars + honest), 60.0)
-        assert has_after_reports("of 4 devices", [])
-        assert operator.ask(StatusQuery(request_id=1)).digest == present
-    assert {request.device for request in read_recorded(tmp_path / "learning", 200)} == set(names)
+    assert "of 4 devices" in supervisor.view.news
+    assert digest_of(supervisor.loaded) == present

@@ -19,7 +19,7 @@ from drlctl.serving.controller.history import FairLog
 from drlctl.serving.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.snapshot import SHOWN_DEVICES, snapshot
-from drlctl.serving.controller.roster import COMPARED_PER_S, Roster, Sender
+from drlctl.serving.controller.roster import TURNS_PER_S, Roster, Sender
 from drlctl.serving.controller.summary import with_devices
 from drlctl.serving.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.system.status import status_of
@@ -28,7 +28,7 @@ from tests.drlctl.serving.world import device_of, released, rule_bundle, supervi
 
 EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
 BUSY = replace(EMPTY, ended=(ended_of(1, Outcome(request_id=1, status="ok")),))
-OWN = ControllerReport(request_id=1, pid=1, bundle="b", digest="d", model="m", stopping=False, answers={})
+OWN = ControllerReport(request_id=1, pid=1, stopping=False)
 
 
 def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
@@ -92,9 +92,9 @@ def test_many_devices_have_equal_turns_however_much_one_reports() -> None:
     devices = Roster()
     turns = Counter[int]()
     for step in range(16):
-        for number in [*range(COMPARED_PER_S), *[0] * 50]:
+        for number in [*range(TURNS_PER_S), *[0] * 50]:
             device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * REPORT_PERIOD_S)
-            turns[number] += devices.sample(device, is_behind=False) is not None and step >= 8
+            turns[number] += devices.take_turn(device) and step >= 8
     assert set(turns.values()) == {2}
 
 

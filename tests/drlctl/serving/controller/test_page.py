@@ -10,19 +10,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.serving.controller.history import History, Point
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.explanation import explain
 from drlctl.serving.controller.page.routes import page_routes
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
-from drlctl.serving.decisions import prepare_policy
 from drlctl.serving.http_status import HttpStatus
 from drlctl.serving.node_metrics import NodeHealth
-from drlctl.workflows.comparison.own_policies import served_policy
 from tests.drlctl.processes import page
-from tests.drlctl.serving.world import device_of, make_pair, supervised, true_model
+from tests.drlctl.serving.world import device_of, released, rule_bundle, supervised
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
@@ -54,7 +51,7 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     supervisor, world = supervised(max_drift=1.5)
     world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
     world.run(30)
-    explained = explain(supervisor.history.requests.entries()[-1], true_model())
+    explained = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)
     best = explained.candidates[0]
     assert best.is_chosen
     assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
@@ -62,15 +59,11 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     assert {"device", "edge", "cloud"} <= {candidate.choice.place for candidate in explained.candidates}
 
 
-def test_the_generalist_explains_its_decisions() -> None:
-    """It chooses from the catalogue, while the controller has all decisions."""
-    scenario, profile = make_pair()
-    every = build_cost_model(profile, scenario)
-    supervisor = Supervisor(prepare_policy(served_policy("generalist")(every), every), Metrics(lambda: True), max_drift=2.0, recorder=None)
+def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
+    supervisor = Supervisor(released(rule_bundle(), chooser="random"), Metrics(lambda: True))
     device_of(supervisor, b"first").run(1)
-    best, *others = explain(supervisor.history.requests.entries()[-1], every).candidates
-    assert best.is_chosen
-    assert best.preference > max(other.preference for other in others)
+    candidates = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies).candidates
+    assert [one.preference for one in candidates if one.is_chosen] == [None]
 
 
 @pytest.mark.slow

@@ -6,33 +6,32 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
+from drlctl.serving.controller.candidate import LoadedRelease
 from drlctl.serving.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.controller.trial import TrialState
-from drlctl.serving.decisions import LoadedPolicy
 from drlctl.serving.site.releases import RolloutState
-from tests.drlctl.serving.world import device_of, released, rule_bundle, true_model
+from tests.drlctl.serving.world import device_of, digest_of, released, rule_bundle, true_model
 
 
-def version(name: str) -> LoadedPolicy:
+def version(name: str) -> LoadedRelease:
     return released(rule_bundle(made_at=name), version=name)
 
 
-def number_of(loaded: LoadedPolicy) -> int:
-    return loaded.stored.release.number
+def number_of(loaded: LoadedRelease) -> int:
+    return loaded.release.number
 
 
-def started(present: LoadedPolicy) -> Supervisor:
+def started(present: LoadedRelease) -> Supervisor:
     supervisor = Supervisor(present, Metrics(lambda: True))
     supervisor.tick(-GATHER_S)
     return supervisor
 
 
-def hear(supervisor: Supervisor, at_s: float, **holding: LoadedPolicy) -> None:
+def hear(supervisor: Supervisor, at_s: float, **holding: LoadedRelease) -> None:
     """Each named node holds one release.  Those whose names begin with `edge` are servers."""
     for name, loaded in holding.items():
         view = ReleaseView(present=number_of(loaded), held=(number_of(loaded),))
@@ -85,12 +84,10 @@ def test_each_rollback_goes_back_one_release_and_no_node_holds_it_up() -> None:
     assert supervisor.state(0).earlier == ()
 
 
-def test_an_order_withdraws_a_candidate_and_a_learner_does_not() -> None:
+def test_an_order_withdraws_a_candidate() -> None:
     old, new = version("2020"), version("2021")
     supervisor = started(old)
     supervisor.offer(new)
-    with pytest.raises(InvalidRelease, match="comes first"):
-        supervisor.offer(released(rule_bundle(made_at="2022"), "learner", "2020"))
     supervisor.offer(old, "back")
     assert (supervisor.loaded, supervisor.rollout().candidate) == (old, None)
     assert "is withdrawn" in supervisor.view.news
@@ -110,10 +107,10 @@ def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: f
     old, new = version("old"), version("new")
     supervisor = started(old)
     world = device_of(supervisor, b"first")
-    world.hidden_joules = lambda origin: joules * (origin.digest == new.digest)
+    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
     world.run(1)
-    while supervisor.is_testing:
+    while supervisor.view.candidate:
         assert world.now_s < 200
         state = msgspec.json.decode(msgspec.json.encode(supervisor.state(0)), type=RolloutState)
         supervisor = Supervisor(old, Metrics(lambda: True))
@@ -128,7 +125,7 @@ def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: f
 @pytest.mark.slow
 @pytest.mark.parametrize(("old_error", "joules", "result"), [(0.0, 0.0, "accepted"), (0.5, 3.0, "rolled back")])
 def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(old_error: float, joules: float, result: str) -> None:
-    def erring(name: str, error: float) -> LoadedPolicy:
+    def erring(name: str, error: float) -> LoadedRelease:
         model = true_model()
         model = replace(model, expected_error=(error,) * len(model.expected_error), objective=replace(model.objective, error=20.0))
         return released(rule_bundle(model, made_at=name), version=name)
@@ -136,9 +133,9 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
     new = erring("new", 0.5)
     supervisor = started(erring("old", old_error))
     world = device_of(supervisor, b"first")
-    world.hidden_joules = lambda origin: joules * (origin.digest == new.digest)
+    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
-    while supervisor.is_testing:
+    while supervisor.view.candidate:
         assert world.now_s < 200
         world.run(2.5)
     assert f"is {result}" in supervisor.view.news

@@ -10,7 +10,7 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.job_config import decided_tau
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.running.rollout import RemotePolicy, WithTau
+from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.comparison.policies import (
@@ -42,7 +42,7 @@ def test_names_have_a_policy_and_a_tau_rule() -> None:
     """A name consists of the policy for requests and a rule for tau."""
     names = ("greedy, tau 5", "learned", "learned, tau 5", "edge-only")
     assert policies_without_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
-    remote = RemotePolicy(name="any", endpoint="tcp://x:1")
+    remote = OnDevice(name="any")
     policies = with_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED)
     assert policies["learned"] is remote
     fixed = policies["learned, tau 5"]
@@ -52,7 +52,7 @@ def test_names_have_a_policy_and_a_tau_rule() -> None:
 
 def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() -> None:
     """The learned policy's job starts with the tau from its training, unless the name has a rule."""
-    remote = RemotePolicy(name="any", endpoint="tcp://x:1")
+    remote = OnDevice(name="any")
     deciders = dict.fromkeys(("greedy", "learned"), remote)
     policies = with_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, FIXED, learned=decided_tau(BESIDE.fit, 50))
     learned, fixed = policies["learned"], policies["learned, tau 5"]

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.hardware import hardware_of
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.pairing import Pair
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -20,7 +19,6 @@ from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.decisions import check_refitted
 from drlctl.serving.generalist import generalist_for
 from drlctl.workflows.profiles.as_measured import TooFewRequests, as_measured, typical_device
 from tests.envs.profiles import make_observation
@@ -45,7 +43,6 @@ def requests_at(times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: b
         speeds=speeds,
         reason="policy",
         digest="",
-        in_rollout=False,
         ended=ended_of(1, Outcome(request_id=1, status="ok", latency_s=0.004, deadline_s=0.5)),
         cost=0.0,
     )
@@ -66,14 +63,6 @@ def test_the_pair_has_the_machines_links_pictures_and_load_that_were_seen() -> N
     assert (profile.input_bytes, profile.has_cloud) == (300_000, False)
     load = scenario.workload
     assert (load.rate_per_s, load.burst_rate_per_s, load.deadline_s) == pytest.approx((5.0, 5.0, 0.5))
-
-
-def test_a_learner_may_replace_the_generalist_with_a_policy_for_that_pair() -> None:
-    scenario, profile = measured(requests_at(STEADY_S, tensor_bytes=150_000))
-    in_use = generalist_for(REFERENCE).manifest.cost_model
-    fitted = build_cost_model(profile, scenario, in_use.decisions)
-    check_refitted(in_use, fitted)
-    assert not fitted.decoding_s["device_s"].any(), "pixels are not decoded"
 
 
 def test_bursts_are_found_and_a_long_pause_does_not_hide_the_load() -> None:

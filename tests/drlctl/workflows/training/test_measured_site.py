@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing
 from pathlib import Path
 
@@ -12,8 +11,8 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.keys.keyring import make_keys
-from drlctl.serving.controller.recorder import Recorder, read_recorded
-from drlctl.serving.controller.release_source import ReleaseSource
+from drlctl.serving.controller.recorder import Recorder, read_by_device
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.releases import publish
 from drlctl.workflows.generalist import generalist_bundle
@@ -27,17 +26,17 @@ def site(digits_model: Path, tmp_path: Path) -> Path:
     """With the generalist, and 120 requests in 3 s of a device that is 40 times slower than the reference."""
     folder = tmp_path / "site"
     make_keys(folder / "keys")
-    publish(folder, [digits_model], generalist_bundle(digits_model))
+    publish(folder, [digits_model], [ModelPolicy(generalist_bundle(digits_model))])
     manifest = load_manifest(digits_model)
     requests = requests_at((number / 40 for number in range(120)), 40.0)
     seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
     with closing(Recorder(measured_dir(folder))) as recorder:
         recorder.add([replace(request, observation=seen) for request in requests])
-        until(lambda: len(read_recorded(measured_dir(folder), 200)) == 120)
+        until(lambda: sum(map(len, read_by_device(measured_dir(folder), manifest.model, 200))) == 120)
     return folder
 
 
-def test_a_policy_is_trained_for_the_site_and_its_learner_improves_it(site: Path, tmp_path: Path, run_here: RunHere) -> None:
+def test_a_policy_is_trained_for_the_site(site: Path, tmp_path: Path, run_here: RunHere) -> None:
     small = ("--n-timesteps", "1024", "--set", "workload.num_requests=20", "--set", "queue_factors=[1,1,1]")
     done = run_here("train", "--site", str(site), *small, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -48,17 +47,9 @@ def test_a_policy_is_trained_for_the_site_and_its_learner_improves_it(site: Path
     assert trained.manifest.cost_model.speeds is not None
     assert trained.manifest.cost_model.speeds[0].slowdown == 40.0
 
-    publish(site, [], trained)
-    with closing(ReleaseSource(None, site, measured_dir(site), site / "keys")) as source:
-        done = run_here("adapt", "--site", str(site), "--once", "--requests", "20", "--n-timesteps", "1024", "--json", cwd=tmp_path)
-        assert done.returncode == 0, done.stderr
-        proposal = source.learned(source.first)
-    assert proposal is not None
-    assert proposal.loaded.digest == json.loads(done.stdout)["digest"]
-
 
 @pytest.mark.slow
-@pytest.mark.parametrize("line", ["train --site a=b", "train --site=a=b", "adapt --site=a=b --once"])
+@pytest.mark.parametrize("line", ["train --site a=b", "train --site=a=b"])
 def test_a_folder_that_is_no_site_is_named(tmp_path: Path, run_here: RunHere, line: str) -> None:
     done = run_here(*line.split(), cwd=tmp_path)
-    assert (done.returncode, "error: a=b is no site" in done.stderr) == (65 if "train" in line else 78, True), done.stderr
+    assert (done.returncode, "error: a=b is no site" in done.stderr) == (65, True), done.stderr

@@ -10,7 +10,7 @@ import pytest
 from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.make_records import RecordSources
-from drlctl.experiments.running.rollout import RemotePolicy
+from drlctl.experiments.running.rollout import OnDevice
 from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
 from drlctl.runtime.errors import InvalidInput
 from tests.experiments.worlds import (
@@ -32,8 +32,8 @@ def make_matchup(**changes: object) -> Matchup:
     """The learned policy behind an endpoint, local heuristics, and a simulator."""
     matchup = Matchup(
         scenario=SCENARIO,
-        policies={**toy_policies(), "learned": RemotePolicy(name="bundle", endpoint="tcp://d:1")},
-        make_system=lambda: QueueSystem(SCENARIO, controllers={"tcp://d:1": ShortestQueue()}),
+        policies={**toy_policies(), "learned": OnDevice(name="bundle")},
+        make_system=lambda: QueueSystem(SCENARIO, released=ShortestQueue()),
         simulated_policies=toy_policies(),
         make_simulator=lambda: QueueSystem(SCENARIO, 1.1),
         sources=RecordSources(exit_ends=EXIT_ENDS, num_examples=NUM_EXAMPLES, replayer=QueueSystem(SCENARIO, 1.1)),
@@ -54,7 +54,7 @@ def test_a_run_leaves_its_records_and_summary(tmp_path: Path) -> None:
     assert {record.system for record in read_records(folder.simulated)} == {"simulated"}
     assert summary.comparison is not None
     assert summary.learned == "learned"
-    assert summary.policies["learned"].decided_by == {"controller": 180}
+    assert summary.policies["learned"].decided_by == {"policy": 180}
     gap = summary.sim_to_live
     assert gap is not None
     assert 9 < (gap.latency_median_abs_pct_error or 0) < 15

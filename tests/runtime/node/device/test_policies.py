@@ -1,4 +1,4 @@
-"""Tests of a device that decides with its own copy of a policy, and of one whose controller is late."""
+"""Tests of a device that decides with its own copy of a policy."""
 
 from __future__ import annotations
 
@@ -7,33 +7,31 @@ from dataclasses import dataclass
 import pytest
 
 from drlctl.runtime.messages import (
-    Decided,
     Decision,
     DeviceReport,
     Message,
     Observation,
     Outcome,
     Reason,
-    Rollout,
     StartEpisode,
 )
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import Instruction, Received
+from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.policy import OwnDecision
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.protocol_helpers import LOGITS, FixedFallback, computed, decision, make_device, received, runs, sent, submit, tick
 
 ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
 
 
-@dataclass
+@dataclass(eq=False)
 class FixedPolicy:
     """A policy whose digest repeats one character."""
 
     character: str
     decision: Decision | None = ON_EDGE
     reason: Reason = "policy"
-    model: str = "tiny"
+    failure: str = ""
+    observed: tuple[int, ...] = ()
     fallback = FixedFallback(lambda _: EARLY)
 
     @property
@@ -42,6 +40,9 @@ class FixedPolicy:
 
     def decide(self, observation: Observation) -> OwnDecision:
         return OwnDecision(self.decision, self.reason, 0.001)
+
+    def observe(self, request_id: int, outcome: Outcome) -> None:
+        self.observed += (request_id,)
 
 
 def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
@@ -62,7 +63,7 @@ def test_the_policy_decides_without_a_question_and_the_report_says_so() -> None:
     assert (outcome.decided_by, outcome.breakdown.decision_s) == ("policy", pytest.approx(0.001))
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
     (origin,) = report.origins
-    assert (origin.reason, origin.digest, origin.age_s, report.policy.digest) == ("policy", "a" * 64, pytest.approx(0.1), "a" * 64)
+    assert (origin.reason, origin.digest, origin.age_s) == ("policy", "a" * 64, pytest.approx(0.1))
 
 
 @pytest.mark.parametrize(
@@ -81,35 +82,7 @@ def test_a_rule_in_place_of_the_policy_counts_as_the_fallback(policy: FixedPolic
     assert device.node.counters["fallbacks"] == 1
 
 
-def test_other_models_and_episodes_are_still_asked_for() -> None:
-    assert sent(make_device(controller=True, policy=FixedPolicy("a", model="other")).handle(submit(1, 1.0)), "controller")
+def test_the_client_of_an_episode_is_asked() -> None:
     device = make_device(controller=True, policy=FixedPolicy("a"))
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0))
     assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
-
-
-def test_only_the_own_controller_gives_policies() -> None:
-    device = make_device(controller=True, policy=FixedPolicy("a"))
-    device.handle(Received(source="controller", peer=b"of an episode", message=Rollout(), payload=NO_PAYLOAD, num_bytes=1, at_s=1.0))
-    device.handle(received(Rollout(), at_s=1.0))
-    assert device.status(0, 1.0).policy.digest == "a" * 64
-
-
-def test_a_device_stops_waiting_for_a_controller_that_is_always_late_until_it_is_in_time() -> None:
-    """The budget is 20 ms, and there are ten requests a second."""
-    device = make_device(controller=True, fallback=lambda _: ON_EDGE, max_in_flight=1000)
-    tell(device, Rollout())
-
-    def ask(number: int, round_trip_s: float) -> int:
-        at_s = 1 + number / 10
-        questions = sent(device.handle(submit(number, at_s, deadline_s=100)), "controller")
-        device.handle(tick(at_s + round_trip_s))
-        for question in questions:
-            tell(device, Decided(request_id=question.request_id, decision=ON_DEVICE), at_s + round_trip_s)
-        return len(questions)
-
-    assert sum(ask(number, 0.03) for number in range(200)) < 20
-    assert device.node.counters["decision_timeouts"] == 3
-    assert "too late" in device.status(0, 21.0).policy.trouble
-    assert [ask(number, 0.01) for number in range(200, 300)][-40:] == [1] * 40
-    assert device.status(0, 31.0).policy.trouble == ""

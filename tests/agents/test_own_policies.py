@@ -8,16 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from drlctl.agents import own_policies
+from drlctl.agents.own_policies import import_policies
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
-from drlctl.runtime.messages import Decided
-from drlctl.serving.decisions import GuardedPolicy, prepare_policy
-from drlctl.workflows.comparison import own_policies
-from drlctl.workflows.comparison.own_policies import import_policies, served_policy
 from tests.envs.profiles import make_observation
 
 MODULE = """
@@ -65,25 +63,6 @@ def test_own_policies_are_checked() -> None:
         factory = import_policies([f"own_rules:{name}"])[f"own_rules:{name}"]
         with pytest.raises(InvalidInput, match=message):
             factory(*models)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("in_folder")
-def test_a_served_policy_never_stops_the_controller(tmp_path: Path) -> None:
-    """A policy from a file decides, and greedy decides when it fails."""
-    scenario, profile = resolve("congested", None)
-    cost_model, observation = build_cost_model(profile, scenario), make_observation()
-    (tmp_path / "rules").mkdir()
-    (tmp_path / "rules" / "from_file.py").write_text(MODULE.replace("cuts = (0, 9)", "cuts = None"))
-    reasons = {}
-    for name in ("Fixed", "Wrong"):
-        policy = served_policy(f"rules/from_file.py:{name}")(cost_model)
-        answer = GuardedPolicy(prepare_policy(policy, cost_model)).answer(observation)
-        assert isinstance(answer.message, Decided)
-        reasons[name] = answer.by
-    assert reasons == {"Fixed": "controller", "Wrong": "fallback"}
-    with pytest.raises(InvalidInput, match="unknown policy 'mine'"):
-        served_policy("mine")
 
 
 @pytest.mark.usefixtures("in_folder")

@@ -1,0 +1,84 @@
+"""Policies of the user's own, which the command line names as `module:Class`, `FILE.py:Class`, `AGENT.zip`, or by an entry point.
+
+The class, or a function, gets the same two cost models as those in `HEURISTICS`, and returns an object with `decide(observation)`.
+If it also has `reset(seed)`, that is called before each episode.  A package names its policies in the entry points `drlctl.policies`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from importlib.metadata import entry_points
+from typing import Any
+
+from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
+from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.factory import import_factory, import_from_here
+from drlctl.runtime.messages import Decision, Observation, Outcome
+
+AGENT_SUFFIX = ".zip"
+"""End of the file of an agent of Stable-Baselines3."""
+GROUP = "drlctl.policies"
+"""Group of the entry points."""
+
+
+class CheckedPolicy:
+    """A policy whose decisions are checked, because a device replaces an invalid one by its fallback's."""
+
+    def __init__(self, name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> None:
+        """Make the policy.  Without a factory, that of this name is imported now.  Raises InvalidInput."""
+        self.name = name
+        self._decisions = decisions
+        factory = factory or find_factory(name)
+        try:
+            self.inner = factory(decisions, catalogue)
+        except Exception as exc:
+            raise InvalidInput(f"{name}(decisions, catalogue) raised {type(exc).__name__}: {exc}") from exc
+        if not callable(getattr(self.inner, "decide", None)):
+            raise InvalidInput(f"{name} must return a policy with `decide`, got {type(self.inner).__name__}")
+
+    def reset(self, seed: int) -> None:
+        """Start an episode."""
+        if hasattr(self.inner, "reset"):
+            self.inner.reset(seed)
+
+    def decide(self, observation: Observation) -> Decision:
+        """The policy's decision.  Raises InvalidDecision if it is not among the valid ones."""
+        decision: Decision = self.inner.decide(observation)
+        self._decisions.find(decision)
+        return decision
+
+    def observe(self, outcome: Outcome) -> None:
+        """Pass the outcome on to a policy that learns."""
+        if hasattr(self.inner, "observe"):
+            self.inner.observe(outcome)
+
+
+def installed_policies() -> list[str]:
+    """Sorted names of the policies that installed packages offer."""
+    return sorted({point.name for point in entry_points(group=GROUP)})
+
+
+def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
+    """The factories among the names that the user gave on the command line, and those of installed packages.
+
+    Raises InvalidInput if one of the user's cannot be imported.
+    """
+    policies = sorted({name.partition(", ")[0] for name in names})
+    if any(":" in name for name in policies):
+        import_from_here()
+    own = {name: find_factory(name) for name in policies if ":" in name or name.endswith(AGENT_SUFFIX)}
+    return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*installed_policies(), *own)}
+
+
+def find_factory(name: str) -> Callable[..., Any]:
+    """The factory of a named rule, an agent, a class of the user or of an installed package.  Raises InvalidInput if there is none."""
+    if name in HEURISTICS:
+        return HEURISTICS[name]
+    if ":" in name:
+        return import_factory(name)
+    for point in entry_points(group=GROUP, name=name):
+        return import_factory(point.value)
+    known = [*HEURISTICS, *installed_policies()]
+    raise InvalidInput(f"{unknown_name('policy', name, known)}; or name your own as module:Class, FILE.py:Class or AGENT.zip")

@@ -1,0 +1,63 @@
+"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a chooser never travels."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
+from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.errors import InvalidBundle
+
+
+class ModelPolicy(NamedTuple):
+    """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's network."""
+
+    bundle: Bundle
+    """Its cost model is the catalogue, with which the fallback decides too."""
+    chooser: str = ""
+    """As `name_chooser` returns it (choosers.py)."""
+    all_decisions: CostModel | None = None
+    """With a chooser: the cost model of all allowed decisions, because it may choose outside of the catalogue."""
+
+    @property
+    def cost_model(self) -> CostModel:
+        """The cost model of all decisions that the policy can take."""
+        return self.all_decisions or self.bundle.manifest.cost_model
+
+    @property
+    def digest(self) -> str:
+        """Tells two packed policies apart.  Without a chooser, it is the digest of the bundle."""
+        digest = self.bundle.manifest.digest
+        if not self.chooser:
+            return digest
+        return hashlib.sha256(f"{digest} {self.chooser}".encode()).hexdigest()
+
+
+def pack_policy(policy: ModelPolicy) -> tuple[str, list[bytes]]:
+    """The digest of a policy, and the contents of its files."""
+    if policy.bundle.files is None:
+        policy = policy._replace(bundle=pack_bundle(policy.bundle))
+    files = list(policy.bundle.files or ())
+    if policy.chooser:
+        files.append(msgspec.json.encode(policy.cost_model))
+    return policy.digest, files
+
+
+def open_policy(chooser: str, files: Sequence[bytes]) -> ModelPolicy:
+    """Verify the files that `pack_policy` has made.  Raises InvalidBundle and InvalidProfile."""
+    num_of_bundle = len(BundleFiles._fields)
+    num_expected = num_of_bundle + bool(chooser)
+    if len(files) != num_expected:
+        raise InvalidBundle(f"expected the {num_expected} files of a policy, got {len(files)}")
+    bundle = open_bundle(BundleFiles(*files[:num_of_bundle]), Path("BUNDLE"))
+    if not chooser:
+        return ModelPolicy(bundle)
+    try:
+        return ModelPolicy(bundle, chooser, msgspec.json.decode(files[-1], type=CostModel))
+    except (msgspec.MsgspecError, RecursionError) as exc:
+        raise InvalidBundle(f"the decisions for {chooser} are no cost model: {exc}") from exc
