@@ -15,13 +15,15 @@ from drlctl.runtime.host.keep_awake import NOTICE, kept_awake
 
 USUAL = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
-HELPERS = ("drives", "echo", "in_process", "network", "peer_programs", "untouched", "wire")
+HELPERS = ("drives", "echo", "in_process", "network", "peer_programs", "speech_network", "untouched", "wire")
 
 
 def descriptions() -> dict[str, str]:
     """Name -> first line of each benchmark."""
-    paths = [path for path in sorted(Path(__file__).parent.glob("[a-z]*.py")) if path.stem not in HELPERS]
-    return {path.stem: str(ast.get_docstring(ast.parse(path.read_bytes()))).splitlines()[0] for path in paths}
+    here = Path(__file__).parent
+    paths = {path.stem: path for path in here.glob("[a-z]*.py") if path.stem not in HELPERS}
+    paths |= {path.parent.name: path for path in here.glob("*/__main__.py")}
+    return {name: str(ast.get_docstring(ast.parse(path.read_bytes()))).splitlines()[0] for name, path in sorted(paths.items())}
 
 
 def main() -> None:

@@ -175,12 +175,6 @@ def models_dir(cache: Path | None = None) -> Path:
     return (own or cache_dir()) / "models"
 
 
-def data_dir() -> Path | None:
-    """The user's folder of data sets, $DRLCTL_DATA; None if that is not set."""
-    folder = os.environ.get("DRLCTL_DATA")
-    return Path(folder) if folder else None
-
-
 def log_dir() -> Path:
     """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs."""
     return (user_dir("XDG_STATE_HOME", "~/.local/state") or private_temporary_dir()) / "logs"

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import typer.main
 
+from benchmarks.replay.settings import Replay
 from drlctl.cli import app
 from drlctl.envs.scenario import read_scenario
-from drlctl.experiments.studies.replay.settings import Replay
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
 from drlctl.system.inference import LABEL

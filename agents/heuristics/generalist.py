@@ -1,6 +1,6 @@
 """The generalist: a learned policy that decides where nobody has trained one.
 
-It was trained in random worlds (agents/training/worlds.py) by `python -m drlctl.agents.training.generalist`, and its weights are installed
+It was trained in random worlds by `python -m benchmarks.train_generalist`, and its weights are installed
 with drlctl.
 """
 
@@ -97,5 +97,5 @@ def _weights() -> dict[str, Float32]:
     arrays: dict[str, Float32] = load_file(WEIGHTS)
     found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
     if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):
-        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m drlctl.agents.training.generalist")
+        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m benchmarks.train_generalist")
     return arrays | {"output_weight": np.float32(SHRINKAGE) * arrays["output_weight"]}

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.replay.measures import MEASURES
+from benchmarks.replay.play import play
+from benchmarks.replay.report import grid, verdicts
+from benchmarks.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.experiments.studies.replay.measures import MEASURES
-from drlctl.experiments.studies.replay.play import play
-from drlctl.experiments.studies.replay.report import grid, verdicts
-from drlctl.experiments.studies.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
-`drlctl study replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../how-to/replay-a-paper.md) shows a complete one.
+`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../how-to/replay-a-paper.md) shows a complete one.
 An unknown key is an error, and the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {
@@ -71,7 +71,7 @@ def replays_page(tables: Path) -> str:
         parts += [
             f"## {folder.replay.title}",
             f"{folder.replay.paper}. Tables: {_linked(folder.replay.tables_from)}.",
-            f"`drlctl study replay {name}`",
+            f"`python -m benchmarks.replay {name}`",
         ]
         for each in played:
             parts += [f"### {each.name}", table(("", *grid(each).header[1:]), grid(each).rows)]

@@ -13,12 +13,10 @@ from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.experiments.studies.levels.report import LevelsRun, level_report
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.report import run_report
-from drlctl.experiments.studies.replay.play import PLAYED_NAME, PlayedExperiment
-from drlctl.experiments.studies.replay.report import replay_report
-from drlctl.experiments.studies.replay.settings import load_replay
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
 from drlctl.experiments.studies.techniques.report import technique_report
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, video_report
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
 
 WHAT = "the results of a study"
@@ -43,9 +41,8 @@ def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / VIDEO_NAME).exists():
         video = read_json(path, VideoRun, WHAT)
         return video, video_report(video)
-    if (path := folder.path / PLAYED_NAME).exists():
-        played = read_json(path, tuple[PlayedExperiment, ...], WHAT)
-        return played, replay_report(load_replay(folder.path.absolute()).replay, played)
+    if (folder.path / "replay.json").exists():
+        raise InvalidInput(f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.replay {folder.path}` shows it")
     if (folder.path / JOBS_NAME).exists():
         jobs, rounds = read_fit_run(folder)
         return jobs, fit_report(jobs, rounds)

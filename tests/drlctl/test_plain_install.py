@@ -41,7 +41,6 @@ def _plain_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), str(Path(__file__).parents[2])]))
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_CACHE", str(tmp_path / "cache"))
-    monkeypatch.delitem(ENVIRONMENT, "DRLCTL_DATA", raising=False)
     monkeypatch.chdir(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""`drlctl study levels` as a function: train and serve at every level of edge intelligence, live, and test the claims about the levels."""
+"""`drlctl study levels` as a function: train and serve at every level of edge intelligence, live."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.records import by_policy
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.studies.fit.summary import FitSummary
-from drlctl.experiments.studies.levels.claims import find_all
 from drlctl.experiments.studies.levels.measures import LevelSummary, summarise_level
 from drlctl.experiments.studies.levels.report import LevelsRun
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, at_fixed_pace, training_jobs
@@ -34,7 +33,7 @@ EXPORTED = 0.8
 """Shares of the progress after these steps."""
 
 
-def run_levels(scenario: Scenario, *, num_requests: int, root: Path, run_name: str | None = None, progress: Progress) -> RunFolder:
+def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, progress: Progress) -> RunFolder:
     """Train at every place of training, serve the trained networks at every level, and write summary.json into a run folder.
 
     The served weights are the trained ones.  Raises InvalidConfig for a job that nodes cannot serve, RoundFailed if a job fails, and what
@@ -45,6 +44,7 @@ def run_levels(scenario: Scenario, *, num_requests: int, root: Path, run_name: s
     reference_s = load_manifest(ensure_model(scenario.model, progress=progress)).full_reference_s
     throttled = msgspec.structs.replace(scenario, topology=at_fixed_pace(scenario.topology, reference_s))
     folder = create_run(root, throttled, seeds=[scenario.fit.seed], name=run_name)
+    num_requests = scenario.evaluation.num_requests
     meter = StealMeter()
     jobs = training_jobs(throttled.fit)
     trained = _train(throttled, jobs, folder, between(progress, 0.0, TRAINED))
@@ -60,7 +60,6 @@ def run_levels(scenario: Scenario, *, num_requests: int, root: Path, run_name: s
         info=_info(throttled.fit, num_requests),
         emulated=tuple(throttled.topology.emulation_notice()),
         levels=summaries,
-        findings=find_all(summaries),
         notes=_notes(summaries, manifests["cloud"][0], meter.fraction()),
     )
     write_json(folder.summary, run)

@@ -1,4 +1,4 @@
-"""The report of the levels: two rows for each, its training job and one request of its inference, and the findings on the claims."""
+"""The report of the levels: two rows for each, its training job and one request of its inference."""
 
 from __future__ import annotations
 
@@ -7,16 +7,6 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Section, Sheet, Text
-from drlctl.experiments.studies.levels.claims import (
-    CLAIMS,
-    COUNT_TOLERANCE,
-    TIME_TOLERANCE,
-    Finding,
-    Part,
-    holds_but_for_returns,
-    overall,
-    show,
-)
 from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
 from drlctl.experiments.studies.levels.scale import LEVELS
 
@@ -39,10 +29,6 @@ LEGEND = (
     ("device energy", "MODELLED"),
     ("privacy", "training, raw bytes that left their owner; inference, distance correlation of sent data and input (1: the input itself)"),
 )
-TOLERANCES = (
-    f"Findings ignore changes within {TIME_TOLERANCE['training']:.0%} in training and {TIME_TOLERANCE['inference']:.0%} at inference,"
-    f" and within {COUNT_TOLERANCE:.0%} for counts."
-)
 
 
 class LevelsRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,23 +39,18 @@ class LevelsRun(msgspec.Struct, frozen=True, kw_only=True):
     """A line of text about the job and the requests."""
     emulated: tuple[str, ...]
     levels: tuple[LevelSummary, ...]
-    findings: tuple[Finding, ...]
     notes: tuple[str, ...]
     """Remarks on the figures."""
 
 
 def level_report(run: LevelsRun) -> Report:
     """The report of a run."""
-    verdict = Text([overall(run.findings)], "headline")
     return Report(
         "Levels of edge intelligence",
         [
             Section("", [Text([run.info, *run.emulated], "soft")]),
-            Section("", [verdict], only="page"),
             Section("Measurements", [level_grid(run.levels), Sheet("levels", run.levels)]),
             Section("Levels and columns", [Facts(LEGEND)]),
-            Section("Claims about higher levels", [Text([TOLERANCES], "soft"), *(_claim(claim.words, run.findings) for claim in CLAIMS)]),
-            Section("", [verdict], only="terminal"),
             Section("Notes", [Text(run.notes, "list")]),
         ],
     )
@@ -84,13 +65,31 @@ def level_grid(summaries: Sequence[LevelSummary]) -> Grid:
     return Grid(name="levels", header=("level", "accuracy", *COLUMNS, "how"), rows=tuple(rows), prose="how")
 
 
-def _row(key: str, part: Part, measures: Measures, how: str) -> tuple[str, ...]:
-    cells = (show(part, quantity, getattr(measures, quantity)) for quantity in COLUMNS.values())
+def _row(key: str, part: str, measures: Measures, how: str) -> tuple[str, ...]:
+    cells = (format_measure(part, quantity, getattr(measures, quantity)) for quantity in COLUMNS.values())
     return (f"{key}: {part}", f"{measures.accuracy:.1%}" if measures.accuracy is not None else "", *cells, how)
 
 
-def _claim(words: str, findings: Sequence[Finding]) -> Text:
-    """The findings on one claim, for training and for inference."""
-    own = [one for one in findings if one.claim == words]
-    lines = [f"{one.part + ':':<10} {one.sentence}" for one in own]
-    return Text(lines, "good" if all(map(holds_but_for_returns, own)) else "bad", words)
+def format_measure(part: str, quantity: str, value: float) -> str:
+    """A value of a field of `Measures` with its unit."""
+    if quantity == "num_links":
+        return f"{value:.0f} link{'' if value == 1 else 's'}"
+    if (part, quantity) == ("inference", "exposed"):
+        return f"{value:.2f}"
+    if quantity.endswith("_s"):
+        return _format_with_prefix(value, "s")
+    return _format_with_prefix(value, "J") if quantity.endswith("_joules") else _format_bytes(value)
+
+
+def _format_bytes(value: float) -> str:
+    """`0`, `412 B`, `4.1 kB`, `3.20 MB`."""
+    if value < 1:
+        return "0"
+    if value < 1e3:
+        return f"{value:.0f} B"
+    return f"{value / 1e3:.1f} kB" if value < 1e6 else f"{value / 1e6:.2f} MB"
+
+
+def _format_with_prefix(value: float, unit: str) -> str:
+    """`0`, `6.3 ms`, `21.4 s`."""
+    return "0" if value <= 0 else f"{value * 1e3:.1f} m{unit}" if value < 1 else f"{value:.1f} {unit}"

@@ -1,5 +1,5 @@
-"""A video application: it reports the cells of a fixed camera's picture with moving objects, and adapts its knobs.
+"""The cheapest frame rate and resolution of a camera at which a detector still finds its objects.
 
-run.py has the steps: load the frames, train networks on pseudo-labels, measure all settings, and compare the strategies.
-The partition of each network between the tiers is a decision of the running system.
+Source: Jiang et al., "Chameleon: Scalable Adaptation of Video Analytics", SIGCOMM 2018.  As there, the dearest setting is called golden,
+and its objects take the place of labels.
 """

@@ -1,7 +1,9 @@
-"""`drlctl study video` as a function: train the networks, start nodes, and run every policy on the same frames."""
+"""`drlctl study video` as a function: send every frame in every view to live nodes, and compare the settings."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -9,82 +11,88 @@ import numpy as np
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.device_session import device_session
-from drlctl.experiments.studies.video.frames import load_frames
-from drlctl.experiments.studies.video.geometry import CELL
-from drlctl.experiments.studies.video.knobs import FrameView, Knobs
-from drlctl.experiments.studies.video.live import LiveCamera
-from drlctl.experiments.studies.video.measure import Analysis, f1, measure
-from drlctl.experiments.studies.video.policy import Reprofiling
-from drlctl.experiments.studies.video.pseudo_labels import background, moving_pixels, occupied_cells
-from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, row_of
-from drlctl.experiments.studies.video.strategies import Analyse, run_strategies, survey
-from drlctl.runtime.extras import require
+from drlctl.experiments.studies.video.frames import JPEG_QUALITY, FramesBySize
+from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun
+from drlctl.experiments.studies.video.strategies import NUM_CANDIDATES, Analysis, CameraTuner, CostName, FrameCost
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.files import write_json
-from drlctl.runtime.messages import Tier
-from drlctl.runtime.progress import Progress, between
-from drlctl.runtime.video import without_password
+from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.messages import Decision, Tier
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.transport.session import Session
 
-TEACHING_END = 0.4
-"""Share of training in the progress."""
+DEADLINE_S = 60.0
 
 
-def run_video(
-    source: Path | str,
-    scenario: Scenario,
-    policy: Reprofiling,
-    *,
-    knobs: Knobs = Knobs(),  # noqa: B008  # frozen
-    tier: Tier = "edge",
-    seed: int = 0,
-    root: Path,
-    run_name: str | None = None,
-    progress: Progress,
-) -> RunFolder:
-    """Train on the first half of the source's frames, then run every strategy on the second half through the scenario's nodes.
+def analyse_frames(
+    frames: FramesBySize, model_dirs: Sequence[Path], scenario: Scenario, tier: Tier, progress: Progress
+) -> dict[str, list[Analysis]]:
+    """Let each model answer each frame at each size, on one tier of the scenario's nodes.  Returns the answers by view.
 
-    Only the tiers and links of the scenario are used.  Writes video.json into a run folder.  Raises InvalidDataset for a source without
-    enough frames, InvalidInput if nothing moves in them, MissingExtra without the extra `train`, SystemFailure if a node does not start.
+    Raises InvalidInput for models that are no detectors of the same classes, and SystemFailure if a node or a request fails.
     """
-    frames = load_frames(source, CELL)
-    require("train")
-    from drlctl.experiments.studies.video.teaching import teach
+    manifests = [load_manifest(folder) for folder in model_dirs]
+    for manifest in manifests:
+        if not manifest.reading.boxes or manifest.pictures is None:
+            raise InvalidInput(f"expected a detector of objects in pictures, got {manifest.model}; add one with `drlctl models add`")
+        if manifest.classes != manifests[0].classes:
+            raise InvalidInput(f"{manifest.model} has other classes than {manifests[0].model}; add both with the same --classes")
+    num_frames = len(next(iter(frames.values())))
+    answers: dict[str, list[Analysis]] = {}
+    with device_session(scenario.topology.without_reuse(), model_dirs) as session:
+        for number in range(num_frames):  # the views take turns, so that other load on the host slows them alike
+            progress("detecting objects", number / num_frames)
+            for manifest, size in product(manifests, frames):
+                view = f"{manifest.model} at {size[0]}x{size[1]}"
+                answers.setdefault(view, []).append(_analyse(session, manifest, tier, frames[size][number], size))
+    return answers
 
-    half = len(frames) // 2
-    application = teach(frames[:half], knobs, seed=seed, progress=between(progress, 0.0, TEACHING_END))
-    run = create_run(root, scenario, seeds=[seed], name=run_name)
-    topology = scenario.topology.without_reuse()
-    blank = np.zeros(application.grid, dtype=np.bool_)
-    with device_session(topology, application.model_dirs.values()) as session:
-        analyse = _with_progress(LiveCamera(session, frames, application, tier, topology), between(progress, TEACHING_END, 1.0))
-        learnt = measure(knobs.settings, survey(knobs.views, range(half), analyse), blank)
-        streams = run_strategies(policy, knobs, learnt, range(half, len(frames)), analyse, blank)
-    golden = streams[0].reports
-    moving = moving_pixels(frames[half:], background(frames[:half]))
+
+def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray, size: tuple[int, int]) -> Analysis:
+    end = manifest.num_stages
+    cuts = {"device": (end, end), "edge": (0, end), "cloud": (0, 0)}[tier]
+    decision = Decision(model=manifest.model, variant=manifest.full_variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
+    outcome, outputs = session.infer_tensors(manifest.model, [file], DEADLINE_S, decision)
+    if outcome.status != "ok":
+        raise SystemFailure(f"a frame got no answer from the {tier}: {outcome.status}: {outcome.message}")
+    frame = manifest.frame
+    objects = find_objects(outputs, manifest.reading, (frame.height, frame.width))
+    objects[:, :4] = frame.to_picture(objects[:, :4], *size) / (*size, *size)
+    has_area = (objects[:, 2:4] > objects[:, :2]).all(axis=1)  # an object in the padding would not even match itself
+    return Analysis(objects[has_area], FrameCost(outcome.energy_joules, outcome.link_bytes[0], sum(outcome.breakdown.compute_s)))
+
+
+def compare_settings(
+    answers: dict[str, list[Analysis]], scenario: Scenario, target: float, cost: CostName, *, root: Path, run_name: str | None
+) -> RunFolder:
+    """Rank the settings on the first half of the frames, test the strategies on the second, and write video.json into a run folder.
+
+    Raises InvalidInput if a half has no object, because every setting would then look right.
+    """
+    tuner = CameraTuner(answers, target, cost)
+    golden = answers[tuner.golden.view]
+    first = range(len(golden) // 2)
+    second = range(len(first), len(golden))
+    counts = [sum(len(golden[frame].objects) for frame in half) for half in (first, second)]
+    found = f"{tuner.golden.view} finds {counts[0]} and {counts[1]} objects in the two halves of {len(golden)} frames"
+    if not all(counts):
+        raise InvalidInput(f"{found}; give a recording with objects in both, or raise --count")
+    ranking = tuner.rank(tuner.settings, first)
     results = VideoRun(
-        folder=without_password(str(source)),
-        num_teaching=half,
-        num_played=len(frames) - half,
-        grid=application.grid,
-        busy=application.regions["busy"],
-        tier=tier,
-        policy=policy,
-        pseudo_label_f1=f1(occupied_cells(moving, CELL), golden),
+        conditions=(
+            f"{found}; F1 is the agreement with these, not with the truth",
+            f"target: F1 {target:g} at the least {cost}; one recording gives no intervals",
+            f"costs are means per frame of the camera, which sends JPEG files of quality {JPEG_QUALITY}; the device's energy is MODELLED",
+        ),
         emulation=tuple(scenario.topology.emulation_notice()),
-        learnt=learnt,
-        rows=tuple(row_of(stream, golden, policy.target) for stream in streams),
+        ranking=tuple(tuner.score_fixed(str(place), setting, first) for place, setting in enumerate(ranking, 1)),
+        rows=(
+            tuner.score_fixed("golden", tuner.golden, second),
+            tuner.score_fixed("fixed", ranking[0], second),
+            tuner.score_retuned(ranking[:NUM_CANDIDATES], second),
+        ),
     )
+    run = create_run(root, scenario, seeds=[0], name=run_name)
     write_json(run.path / VIDEO_NAME, results)
     return run
-
-
-def _with_progress(camera: Analyse, progress: Progress) -> Analyse:
-    """The same function, with progress.  The number of requests is not known beforehand."""
-    taken = 0
-
-    def analyse(view: FrameView, frame: int) -> Analysis:
-        nonlocal taken
-        taken += 1
-        progress(f"request {taken}, frame {frame}: {view.name}", taken / (taken + 200))
-        return camera(view, frame)
-
-    return analyse

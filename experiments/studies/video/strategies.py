@@ -1,105 +1,129 @@
-"""The compared strategies: a fixed setting, reprofiling, and an oracle.  Each reports every frame and pays for every analysis."""
+"""Accuracy and cost of settings and strategies, computed from the answers to every frame in every view."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
-from drlctl.experiments.studies.video.knobs import GOLDEN, FrameView, Knobs, KnobSetting
-from drlctl.experiments.studies.video.measure import AnalysesByView, Analysis, MeasuredSetting, follow, hold_last, measure
-from drlctl.experiments.studies.video.policy import Reprofiling, cheapest, most_promising
+from drlctl.runtime.inference.boxes import match_objects
 
-Analyse = Callable[[FrameView, int], Analysis]
-"""Analyses the frame with that number."""
+CostName = Literal["energy", "bytes", "compute"]
+INTERVALS = (1, 2, 3, 5, 10)
+"""A setting analyses one frame in so many."""
+WINDOW_FRAMES = 100
+"""Retuning chooses a setting for so many frames."""
+TRIAL_FRAMES = 10
+"""It tries its candidates on so many frames at the start of each window."""
+NUM_CANDIDATES = 3
 
 
-class StreamReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The report of a stream by one strategy."""
+class FrameCost(msgspec.Struct, frozen=True):
+    """The cost of one frame."""
+
+    energy_joules: float
+    """Modelled energy of the device."""
+    uplink_bytes: float
+    compute_s: float
+    """All tiers together."""
+
+
+class Analysis(NamedTuple):
+    """The answer to one frame."""
+
+    objects: np.ndarray
+    """[N, 6] as from `find_objects`, but with corners as shares of the frame's size."""
+    cost: FrameCost
+
+
+class CameraSetting(NamedTuple):
+    """A view, which names a model and a resolution, and the distance between two frames that are analysed."""
+
+    view: str
+    interval: int = 1
+
+    def __str__(self) -> str:
+        return f"{self.view}, 1 frame in {self.interval}"
+
+    def choose_requests(self, frames: range) -> list[tuple[str, int]]:
+        """For each frame, the view and the frame whose answer counts.  A skipped frame repeats the last answer."""
+        return [(self.view, frame - index % self.interval) for index, frame in enumerate(frames)]
+
+
+class StrategyRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a setting or a strategy on some frames."""
 
     name: str
-    reports: np.ndarray
-    """Occupied cells of each frame, bool [N, rows, columns]."""
-    analyses: tuple[Analysis, ...]
-    """Every analysis, including those that measure settings."""
-    num_profiling: int
-    """Number of analyses that measured settings."""
-    settings: tuple[KnobSetting, ...]
-    """The setting of each window."""
+    settings: tuple[str, ...]
+    accuracy: float
+    """F1 score against the golden setting, over the objects of all frames."""
+    holds: bool
+    """Whether the accuracy reaches the target."""
+    cost: FrameCost
+    """Mean over the camera's frames, with the trials of settings."""
 
 
-def run_strategies(
-    policy: Reprofiling, knobs: Knobs, learnt: Sequence[MeasuredSetting], frames: Sequence[int], analyse: Analyse, blank: np.ndarray
-) -> tuple[StreamReport, ...]:
-    """The reports of all strategies on the same frames, the golden one first.  `learnt` as in `run_reprofiled`."""
-    return (
-        run_fixed("golden", GOLDEN, frames, analyse, blank),
-        run_fixed("fixed, as learnt", cheapest(learnt, policy.target, policy.cost), frames, analyse, blank),
-        run_reprofiled("reprofiled", policy, learnt, frames, analyse, blank),
-        run_oracle("oracle", policy, knobs.settings, survey(knobs.views, frames, analyse), blank),
-    )
+class CameraTuner:
+    """Compares settings.  `answers` has the analysis of every frame for each view, the golden one first.  `target` is the least F1."""
 
+    def __init__(self, answers: Mapping[str, Sequence[Analysis]], target: float, cost: CostName) -> None:
+        self._answers = answers
+        self._target = target
+        self._cost = cost
+        self.settings = [CameraSetting(view, interval) for view in answers for interval in INTERVALS]
+        self.golden = self.settings[0]
 
-def survey(views: Sequence[FrameView], frames: Sequence[int], analyse: Analyse) -> AnalysesByView:
-    """Analyse every frame with every view."""
-    return {view: [analyse(view, frame) for frame in frames] for view in views}
+    def rank(self, settings: Sequence[CameraSetting], frames: range) -> list[CameraSetting]:
+        """Sort settings: those that reach the target on these frames come first, each group by rising cost."""
 
+        def compute_key(setting: CameraSetting) -> tuple[float, ...]:
+            row = self.score_fixed("", setting, frames)
+            costs = {"energy": row.cost.energy_joules, "bytes": row.cost.uplink_bytes, "compute": row.cost.compute_s}
+            return not row.holds, costs[self._cost], row.cost.compute_s
 
-def run_fixed(name: str, setting: KnobSetting, frames: Sequence[int], analyse: Analyse, blank: np.ndarray) -> StreamReport:
-    """Use one fixed setting."""
-    analyses, reports = _follow(setting, frames, analyse, blank)
-    return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=0, settings=(setting,))
+        return sorted(settings, key=compute_key)
 
+    def score_fixed(self, name: str, setting: CameraSetting, frames: range) -> StrategyRow:
+        """Use one setting for all frames."""
+        return self._score(name, [setting], frames, setting.choose_requests(frames))
 
-def run_reprofiled(
-    name: str, policy: Reprofiling, learnt: Sequence[MeasuredSetting], frames: Sequence[int], analyse: Analyse, blank: np.ndarray
-) -> StreamReport:
-    """Measure settings on the first frames of each window, and use the cheapest accurate one for the rest.
+    def score_retuned(self, candidates: Sequence[CameraSetting], frames: range) -> StrategyRow:
+        """Try the candidates beside the golden setting at the start of each window, and use the best one for its rest."""
+        chosen = []
+        shown = []
+        tried = []
+        for start in range(0, len(frames), WINDOW_FRAMES):
+            window = frames[start : start + WINDOW_FRAMES]
+            trial = window[:TRIAL_FRAMES]
+            for candidate in candidates:
+                tried += candidate.choose_requests(trial)
+            best = self.rank([self.golden, *candidates], trial)[0]
+            chosen.append(best)
+            shown += self.golden.choose_requests(trial) + best.choose_requests(window[TRIAL_FRAMES:])
+        return self._score("retuned", chosen, frames, shown, tried)
 
-    The first frames are reported with the golden setting.  `learnt`: measurements of all settings on earlier frames, for the first
-    candidates.
-    """
-    kept = most_promising(learnt, policy)
-    num_profiling = 0
-    analyses = list[Analysis]()
-    reports = list[np.ndarray]()
-    chosen = list[KnobSetting]()
-    for number, window in enumerate(policy.windows(len(frames))):
-        now = [frames[index] for index in window]
-        head = now[: policy.calibration]
-        tail = now[policy.calibration :]
-        everything = number > 0 and number % policy.full_every == 0
-        candidates = tuple(each.setting for each in learnt) if everything else kept
-        by_view = survey(tuple(dict.fromkeys((GOLDEN.view, *(each.view for each in candidates)))), head, analyse)
-        measured = measure(candidates, by_view, reports[-1] if reports else blank)
-        kept = most_promising(measured, policy) if everything else kept
-        chosen.append(cheapest(measured, policy.target, policy.cost))
-        profiling = [each for given in by_view.values() for each in given]
-        num_profiling += len(profiling)
-        reports += hold_last([each.occupied for each in by_view[GOLDEN.view]], reports[-1] if reports else blank)
-        followed, reported = _follow(chosen[-1], tail, analyse, reports[-1])
-        analyses += [*profiling, *followed]
-        reports += reported
-    return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=num_profiling, settings=tuple(chosen))
-
-
-def run_oracle(name: str, policy: Reprofiling, settings: Sequence[KnobSetting], by_view: AnalysesByView, blank: np.ndarray) -> StreamReport:
-    """Use the best setting of each window, known in advance and measured for free: a bound for all policies."""
-    analyses = list[Analysis]()
-    reports = list[np.ndarray]()
-    chosen = list[KnobSetting]()
-    for window in policy.windows(len(by_view[GOLDEN.view])):
-        now = {view: given[window.start : window.stop] for view, given in by_view.items()}
-        setting = cheapest(measure(settings, now, blank), policy.target, policy.cost)
-        followed, reported = _follow(setting, range(len(window)), lambda view, index, now=now: now[view][index], blank)  # type: ignore[misc]
-        analyses = [*analyses, *followed]
-        reports = [*reports, *reported]
-        chosen = [*chosen, setting]
-    return StreamReport(name=name, reports=np.stack(reports), analyses=tuple(analyses), num_profiling=0, settings=tuple(chosen))
-
-
-def _follow(setting: KnobSetting, frames: Sequence[int], analyse: Analyse, before: np.ndarray) -> tuple[list[Analysis], list[np.ndarray]]:
-    """(analyses, reports) of one setting."""
-    analyses = [analyse(setting.view, frame) for frame in frames[:: setting.interval]]
-    return analyses, follow(setting, analyses, len(frames), before)
+    def _score(
+        self,
+        name: str,
+        settings: Sequence[CameraSetting],
+        frames: range,
+        shown: Sequence[tuple[str, int]],
+        tried: Sequence[tuple[str, int]] = (),
+    ) -> StrategyRow:
+        """`shown` has the request whose answer counts for each frame.  Each request in it or in `tried` is paid once."""
+        num_objects = 0
+        num_matched = 0
+        for frame, (view, analysed) in zip(frames, shown, strict=True):
+            found = self._answers[view][analysed].objects
+            expected = self._answers[self.golden.view][frame].objects
+            count = len(found) + len(expected)
+            num_objects += count
+            num_matched += round(count * match_objects(found, expected))
+        accuracy = num_matched / num_objects if num_objects else 1.0
+        costs = [msgspec.structs.astuple(self._answers[view][frame].cost) for view, frame in {*shown, *tried}]
+        mean = np.sum(costs, axis=0) / len(frames)
+        return StrategyRow(
+            name=name, settings=tuple(map(str, settings)), accuracy=accuracy, holds=accuracy >= self._target, cost=FrameCost(*mean.tolist())
+        )

@@ -59,9 +59,7 @@ class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ttl_s: Positive = 60.0
     """Time after which an entry expires."""
     max_distance: Count | None = None
-    """Most bits in which the sketch of a similar input may differ. Default: only identical inputs are answered from the cache.
-
-    `make bench ARGS=reuse` measures how often similar inputs' answers are wrong."""
+    """Most bits in which the sketch of a similar input may differ. Default: only identical inputs are answered from the cache."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from benchmarks.train_generalist.__main__ import IGNORED, draw_worlds, train_generalist
+from benchmarks.train_generalist.mixed_env import MixedEnv
+from benchmarks.train_generalist.worlds import World
 from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, Generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.training.generalist import IGNORED, draw_worlds, train_generalist
-from drlctl.agents.training.worlds import World
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.mixed_env import MixedEnv
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.envs.cost.catalogue import MAX_DECISIONS, catalogued, sample_states
 from drlctl.envs.features.encoder import STATE_FIELDS

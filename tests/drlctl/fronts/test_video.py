@@ -17,7 +17,7 @@ import pytest
 from msgspec.structs import replace
 from PIL import Image
 
-from drlctl.experiments.studies.video.frames import load_frames
+from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.fronts.summary import findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
@@ -149,7 +149,7 @@ def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path:
 
 def test_the_video_study_takes_a_file(tmp_path: Path) -> None:
     frames = [tomato(left) for left in range(20)]
-    np.testing.assert_array_equal(load_frames(write_video(tmp_path / "a.mkv", frames), 16), frames)
-    assert load_frames(write_video(tmp_path / "b.mkv", [np.zeros((540, 960, 3), np.uint8)] * 16), 16).shape == (16, 256, 480, 3)
-    with pytest.raises(InvalidDataset, match="has 3 frames"):
-        load_frames(write_video(tmp_path / "c.mkv", frames[:3]), 16)
+    height, width, _ = frames[0].shape
+    assert len(encode_frames(str(write_video(tmp_path / "a.mkv", frames)), 16)[width, height]) == 16
+    with pytest.raises(InvalidDataset, match="got 3 frames"):
+        encode_frames(str(write_video(tmp_path / "c.mkv", frames[:3])), 16)

@@ -6,7 +6,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.catalogue import regret
 from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
@@ -25,6 +24,7 @@ from drlctl.envs.objective import TERMS, Objective, Term
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
+from tests.envs.cost.regret import regret
 from tests.envs.profiles import make_deep_profile, make_fixed_scenario, make_profile
 
 MODEL = build_cost_model(make_profile(), make_fixed_scenario())

@@ -6,7 +6,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.catalogue import regret
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.exit_paths import FACTS, exit_paths_of, right_answers
 from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
@@ -15,6 +14,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
+from tests.envs.cost.regret import regret
 from tests.envs.profiles import (
     DEVICE_STAGE_S,
     HEAD_S,

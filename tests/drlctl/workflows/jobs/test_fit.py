@@ -155,7 +155,7 @@ def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Path) -> None:
     """Ctrl-C ends a run and its nodes, with exit code 130."""
-    command = [sys.executable, "-m", "drlctl", "study", "fit", "calm", "--clients", "2", "--out", str(tmp_path), "--name", "cut"]
+    command = [sys.executable, "-m", "drlctl", "study", "fit", "--set=fit.data.num_clients=2", "--out", str(tmp_path), "--name", "cut"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT) as process:
         assert process.stderr is not None
         assert "starting nodes" in process.stderr.readline()

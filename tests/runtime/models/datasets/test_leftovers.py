@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from drlctl.experiments.studies.video.frames import load_frames
+from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds
 from drlctl.runtime.models.spec.fingerprints import hash_data
@@ -20,7 +20,7 @@ READERS: dict[str, Callable[[Path], object]] = {
     "classes of sounds": lambda folder: list_pictures(folder, find_sounds),
     "all pictures": find_all_pictures,
     "all sounds": partial(find_sounds, pattern="**/*"),
-    "frames": lambda folder: len(load_frames(folder / "pets/train/cat", 16)),
+    "frames": lambda folder: len(encode_frames(str(folder / "pets/train/cat"), 1000).popitem()[1]),
     "hash": hash_data,
 }
 LEFTOVERS = (

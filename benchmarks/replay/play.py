@@ -9,6 +9,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from benchmarks.replay.measures import MEASURES
+from benchmarks.replay.settings import FILE_NAME, DecisionConfig, Experiment, Folder
 from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
@@ -19,8 +21,6 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.columns import Results, one_episode
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.rollout import run_episode
-from drlctl.experiments.studies.replay.measures import MEASURES
-from drlctl.experiments.studies.replay.settings import FILE_NAME, DecisionConfig, Experiment, Folder
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, unknown_name
 from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import Decision, Observation

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.replay.__main__ import main
+from benchmarks.replay.play import PlayedExperiment, play
+from benchmarks.replay.report import grid, verdicts
+from benchmarks.replay.settings import DecisionConfig, RowConfig, load_replay, shipped_replays
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.experiments.studies.replay.play import PlayedExperiment, play
-from drlctl.experiments.studies.replay.report import grid, verdicts
-from drlctl.experiments.studies.replay.settings import DecisionConfig, RowConfig, load_replay, shipped_replays
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 
 TABLE = """\
@@ -95,6 +96,19 @@ def test_missing_tables_have_an_address(tmp_path: Path) -> None:
     write(tmp_path, REPLAY.replace('"net.csv"', '"elsewhere.csv"'))
     with pytest.raises(InvalidTable, match=r"needs the table elsewhere.csv: pass their folder with --tables.*https://example.org/tables"):
         played(tmp_path)
+
+
+@pytest.mark.slow
+def test_a_run_is_written_and_shown_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.chdir(write(tmp_path, REPLAY))
+    monkeypatch.setattr("sys.argv", ["replay", ".", "--policy", "queue-price"])
+    main()
+    printed = capsys.readouterr().out
+    (run,) = Path("runs").iterdir()
+    assert "queue-price is" in (run / "report.html").read_text(encoding="utf-8")
+    monkeypatch.setattr("sys.argv", ["replay", str(run)])
+    main()
+    assert capsys.readouterr().out == printed
 
 
 def test_requests_that_meet_have_to_wait(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from benchmarks.replay.measures import MEASURES
 from drlctl.envs.scenario import Scenario, changed
-from drlctl.experiments.studies.replay.measures import MEASURES
 from drlctl.runtime.config import decode_config, load_toml, locate_files
 from drlctl.runtime.errors import InvalidConfig, InvalidTable, unknown_name
 from drlctl.runtime.profiling.tables.cells import read_rows

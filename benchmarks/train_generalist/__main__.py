@@ -1,4 +1,4 @@
-"""Train the generalist (agents/heuristics/generalist.py): python -m drlctl.agents.training.generalist [--steps N] [--profile FILE ...]
+"""Train the generalist (agents/heuristics/generalist.py): python -m benchmarks.train_generalist [--steps N] [--profile FILE ...]
 
 PPO learns in many random worlds at once.  Rewards are relative to what the queue price costs in each world, so that no world dominates.
 The weights that save most in other random worlds are written into the package.
@@ -23,15 +23,15 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
 
+from benchmarks.train_generalist.mixed_env import MixedEnv
+from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import network_chooser
-from drlctl.agents.training.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.mixed_env import MixedEnv
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv

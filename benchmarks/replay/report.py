@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from benchmarks.replay.measures import MEASURES
+from benchmarks.replay.play import PlayedExperiment, PlayedRow
+from benchmarks.replay.settings import Replay
 from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
-from drlctl.experiments.studies.replay.measures import MEASURES
-from drlctl.experiments.studies.replay.play import PlayedExperiment, PlayedRow
-from drlctl.experiments.studies.replay.settings import Replay
 
 EQUAL = 0.005
 """Smaller relative differences are none."""

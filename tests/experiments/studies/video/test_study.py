@@ -1,0 +1,99 @@
+"""Tests of the video study without nodes.  tests/test_survey.py runs the command."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.reports import write_report
+from drlctl.experiments.studies.video.frames import encode_frames
+from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
+from drlctl.experiments.studies.video.strategies import Analysis, CameraSetting, CameraTuner, FrameCost
+from drlctl.runtime.errors import InvalidDataset, InvalidInput
+from drlctl.runtime.progress import silent
+from tests.experiments.studies.video.camera import draw_frames
+
+PLAIN = Scenario(name="plain")
+
+
+def make_answers(places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1) -> list[Analysis]:
+    """An answer for each frame, with an object at each of its places."""
+    cost = FrameCost(0.0, num_bytes, compute_s)
+    return [Analysis(np.float32([[x, 0, x + 1, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost) for frame in places]
+
+
+def compare(root: Path, **answers: list[Analysis]) -> RunFolder:
+    return compare_settings(answers, PLAIN, 0.9, "bytes", root=root, run_name=None)
+
+
+def test_empty_frames_do_not_hide_missed_objects() -> None:
+    tuner = CameraTuner({"full": make_answers([[0], [0, 1, 2], *[[]] * 8])}, 0.9, "bytes")
+    row = tuner.score_fixed("", CameraSetting("full", 2), range(10))
+    assert (row.accuracy, row.holds, row.cost.uplink_bytes) == (2 * 2 / (2 + 4), False, 50)
+
+
+@pytest.mark.parametrize(("cost", "view"), [("bytes", "small"), ("compute", "fast")])
+def test_the_cheapest_setting_that_reaches_the_target_wins(cost: str, view: str) -> None:
+    places = [[frame // 3] for frame in range(30)]
+    answers = {
+        "full": make_answers(places),
+        "small": make_answers(places, num_bytes=10),
+        "fast": make_answers(places, compute_s=0.1),
+        "blind": make_answers([[]] * 30, 1, 0.01),
+    }
+    tuner = CameraTuner(answers, 0.9, cost)
+    assert tuner.rank(tuner.settings, range(30))[0] == (view, 3)
+
+
+def test_retuning_follows_a_change_that_a_fixed_setting_misses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The object moves only in the last of the two tested windows."""
+    places = [[max(frame, 300)] for frame in range(400)]
+    results, report = write_report(compare(tmp_path, full=make_answers(places), small=make_answers(places, 10)), html=False)
+    _, fixed, retuned = results.rows
+    assert (fixed.settings, fixed.accuracy) == (("small, 1 frame in 10",), 0.55)
+    assert (retuned.settings, retuned.accuracy) == (("small, 1 frame in 10", "full, 1 frame in 1"), 1)
+    trials = 2 * len({0, 3, 5, 6, 9})
+    assert retuned.cost.uplink_bytes == (110 * 100 + (trials + 9) * 10) / 200
+    print_report(report)
+    assert "MISSES" in capsys.readouterr().out
+
+
+def test_a_recording_without_objects_proves_nothing(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match="finds 8 and 0 objects"):
+        compare(tmp_path, full=make_answers([[0]] * 8 + [[]] * 8))
+
+
+def test_a_classifier_is_refused(digits_model: Path) -> None:
+    with pytest.raises(InvalidInput, match="expected a detector"):
+        analyse_frames({}, [digits_model], PLAIN, "edge", silent)
+
+
+def test_a_run_of_an_earlier_drlctl_is_shown(tmp_path: Path) -> None:
+    cost = {"energy_joules": 0.1, "uplink_bytes": 5, "compute_s": 0.1}
+    row = {"name": "oracle", "settings": ["1/2 busy, each 2"], "accuracy": 1, "holds": True, "cost": cost, "looks": 3}
+    (tmp_path / "video.json").write_text(json.dumps({"grid": [2, 2], "emulation": [], "learnt": [], "rows": [row, row]}))
+    print_report(write_report(RunFolder(tmp_path))[1])
+    assert "1/2 busy" in RunFolder(tmp_path).report.read_text(encoding="utf-8")
+
+
+def test_pictures_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
+    frames = encode_frames(str(draw_frames(tmp_path, 20)), 16)
+    assert list(frames) == [(64, 64), (32, 32), (16, 16), (8, 8)]
+    assert [Image.open(io.BytesIO(file)).getpixel((8, 8))[0] > 128 for file in frames[32, 32]] == [True, True, False, False] * 4
+
+
+def test_too_few_frames_and_different_sizes_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(InvalidDataset, match="got 15 frames"):
+        encode_frames(str(draw_frames(tmp_path, 15)), 100)
+    Image.new("RGB", (32, 32)).save(tmp_path / "other.png")
+    with pytest.raises(InvalidDataset, match="of 2 sizes"):
+        encode_frames(str(tmp_path), 100)
