@@ -129,7 +129,7 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     full_variant = load_manifest(earlier).full_variant
     if difference_of(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
         shutil.rmtree(folder)
-        raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; first run `drlctl models build {name}`")
+        raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; add or build it again first")
     register(spec, folder=folder)
     before = report(earlier, measure_memory=True)
     after = report(folder, measure_memory=True)

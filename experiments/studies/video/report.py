@@ -25,22 +25,24 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
 
 def video_report(run: VideoRun) -> Report:
     """The conditions, the tables of settings and strategies, and the advice."""
-    fixed = run.rows[1]
-    if fixed.holds:
-        advice = f"Use {fixed.settings[0]}. It also reaches the target on the frames that did not choose it."
+    golden, fixed, *_ = run.rows
+    if fixed.settings == golden.settings:
+        advice = "No cheaper setting reaches the target. Keep every frame in full resolution, or lower --target."
+    elif fixed.holds:
+        advice = f"Use {fixed.settings[0]} frames. It also reaches the target on the frames that did not choose it."
     else:
         advice = f"{fixed.settings[0]} MISSES the target on the frames that did not choose it. Raise --target, or give more frames."
     sections = [
         Section("Conditions", [Text([*run.conditions, *run.emulation], "list")]),
-        _make_table("Settings on the first half of the frames", "settings", run.ranking),
-        _make_table("Strategies on the second half", "strategies", run.rows),
+        _make_table("first half", "settings", run.ranking),
+        _make_table("second half", "strategies", run.rows),
         Section("", [Text([advice], "headline")]),
     ]
     return Report("Frame rate and resolution of a camera", sections)
 
 
 def _make_table(title: str, name: str, rows: Sequence[StrategyRow]) -> Section:
-    header = (name, "F1", "on target", "energy mJ", "uplink kB", "compute ms", "camera")
+    header = (title, "F1", "on target", "energy mJ", "uplink kB", "compute ms", "size, frames")
     cells = tuple(
         (
             row.name,
@@ -53,4 +55,4 @@ def _make_table(title: str, name: str, rows: Sequence[StrategyRow]) -> Section:
         )
         for row in rows
     )
-    return Section(title, [Grid(name=name, header=header, rows=cells, prose="camera"), Sheet(name, rows)])
+    return Section(name.capitalize(), [Grid(name=name, header=header, rows=cells, prose="size, frames"), Sheet(name, rows)])

@@ -45,7 +45,7 @@ class CameraSetting(NamedTuple):
     interval: int = 1
 
     def __str__(self) -> str:
-        return f"{self.view}, 1 frame in {self.interval}"
+        return f"{self.view}, 1 in {self.interval}"
 
     def choose_requests(self, frames: range) -> list[tuple[str, int]]:
         """For each frame, the view and the frame whose answer counts.  A skipped frame repeats the last answer."""
@@ -76,12 +76,13 @@ class CameraTuner:
         self.golden = self.settings[0]
 
     def rank(self, settings: Sequence[CameraSetting], frames: range) -> list[CameraSetting]:
-        """Sort settings: those that reach the target on these frames come first, each group by rising cost."""
+        """Sort settings: those that reach the target on these frames by rising cost, then the others by falling accuracy."""
 
         def compute_key(setting: CameraSetting) -> tuple[float, ...]:
             row = self.score_fixed("", setting, frames)
             costs = {"energy": row.cost.energy_joules, "bytes": row.cost.uplink_bytes, "compute": row.cost.compute_s}
-            return not row.holds, costs[self._cost], row.cost.compute_s
+            shortfall = max(0.0, self._target - row.accuracy)
+            return shortfall, costs[self._cost], row.cost.compute_s
 
         return sorted(settings, key=compute_key)
 

@@ -59,8 +59,8 @@ def test_retuning_follows_a_change_that_a_fixed_setting_misses(tmp_path: Path, c
     places = [[max(frame, 300)] for frame in range(400)]
     results, report = write_report(compare(tmp_path, full=make_answers(places), small=make_answers(places, 10)), html=False)
     _, fixed, retuned = results.rows
-    assert (fixed.settings, fixed.accuracy) == (("small, 1 frame in 10",), 0.55)
-    assert (retuned.settings, retuned.accuracy) == (("small, 1 frame in 10", "full, 1 frame in 1"), 1)
+    assert (fixed.settings, fixed.accuracy) == (("small, 1 in 10",), 0.55)
+    assert (retuned.settings, retuned.accuracy) == (("small, 1 in 10", "full, 1 in 1"), 1)
     trials = 2 * len({0, 3, 5, 6, 9})
     assert retuned.cost.uplink_bytes == (110 * 100 + (trials + 9) * 10) / 200
     print_report(report)
