@@ -75,5 +75,5 @@ def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
     replace = msgspec.structs.replace
     full = profile.variants[profile.full_variant]
-    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(full.exit_taken))
+    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(full.exit_taken and profile.models))
     return replace(scenario.of_model(profile.model), techniques=techniques, job=None)

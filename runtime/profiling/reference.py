@@ -135,7 +135,7 @@ def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, var
         info,
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
-        exit_taken=exits_taken(results, manifest.variants[variant].exit_thresholds) if manifest.models else {},
+        exit_taken=exits_taken(results, manifest.variants[variant].exit_thresholds),
     )
 
 

@@ -4,11 +4,13 @@ releases/NUMBER.json     a signed release
 releases/order.json      the operator's last order; commands write it
 releases/rollout.json    the release in use, the candidate and its trial; the controller writes it
 files/SHA256             the files of the releases
+models/SHA256            a copy of each released model's folder, by the hash of its manifest; nodes cannot fetch its examples
 """
 
 from __future__ import annotations
 
 import hashlib
+import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -73,6 +75,7 @@ class ReleaseFolder:
     def __init__(self, folder: Path) -> None:
         self.path = folder / "releases"
         self._files = folder / "files"
+        self._models = folder / "models"
         self.store = ArtifactStore(self._files, sys.maxsize)
 
     # ------------------------------------------------------------ reading
@@ -113,6 +116,10 @@ class ReleaseFolder:
     def manifest(self, model: ReleasedModel) -> Manifest:
         """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
         return parse_manifest(self._content(model.manifest), f"the manifest of {model.model!r} in {self._files}")
+
+    def model_dir(self, model: ReleasedModel) -> Path:
+        """The site's own copy of a released model's folder, with its examples."""
+        return self._models / model.manifest.sha256
 
     def check_files(self, stored: StoredRelease) -> None:
         """Raise InvalidRelease unless nodes can fetch all files of the release."""
@@ -173,7 +180,11 @@ class ReleaseFolder:
             if self.store.read(file.sha256) is None:
                 self.store.keep(file.sha256, read_stored(model_dir, file))
         file = self._keep(MANIFEST_NAME, (model_dir / MANIFEST_NAME).read_bytes())
-        return ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
+        released = ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
+        copy = self.model_dir(released)
+        if copy.resolve() != model_dir.resolve():
+            shutil.copytree(model_dir, copy, copy_function=shutil.copyfile, dirs_exist_ok=True)
+        return released
 
     def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
         """Copy the files of a policy, within `writing`.  Raises NotStored."""
@@ -224,6 +235,7 @@ class ReleaseFolder:
         for path in self._files.glob("[0-9a-f]" * 64):
             if path.name not in needed:
                 path.unlink()
+                shutil.rmtree(self._models / path.name, ignore_errors=True)
 
 
 def site_key(site: Path) -> OwnKey:
