@@ -410,7 +410,7 @@ def _as_written(value: Any, written: Any) -> Any:
     if isinstance(value, dict):
         return {name: _as_written(part, written[name]) for name, part in value.items() if name in written}
     if isinstance(value, list | tuple):
-        return [_as_written(part, other) for part, other in zip(value, written, strict=True)]
+        return [_as_written(part, other) for part, other in zip(value, written, strict=False)]  # structs can be arrays too
     return value
 
 

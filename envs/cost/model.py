@@ -135,6 +135,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Of a task: the model of each exit."""
     late_error: tuple[float, ...] = ()
     """[V] of a task: the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
+    reference_s: dict[str, tuple[float, ...]] = {}
+    """Variant -> reference seconds of each stage and then of each head.  Only with them, it follows the speeds of single stages."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -156,6 +158,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
+        for times_s in self.reference_s.values():
+            if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not all(0 <= time_s < math.inf for time_s in times_s):
+                raise InvalidProfile("cost model: reference_s must be finite and >= 0, one for each stage and each exit")
         if len(self.similarity) not in (0, len(self.decisions)):
             raise InvalidProfile(
                 f"cost model: similarity has {len(self.similarity)} entries for {len(self.decisions)} decisions, needs one each or none"
@@ -375,6 +380,7 @@ def build_cost_model(
         model_version=profile.model_version,
         tier_cores=_tier_cores(profile, scenario),
         speeds=profile.speeds,
+        reference_s=_find_reference_times(profile),
         exit_ends=profile.exit_ends,
         decisions=chosen,
         **per_exit_path,
@@ -401,6 +407,22 @@ def build_cost_model(
         models=profile.models,
         late_error=tuple(late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
     )
+
+
+def list_slowdowns(speed: Speed, variant: str, exit_ends: Sequence[int]) -> np.ndarray:
+    """float64 [stages + exits]: the slowdown of each stage, and then of each head."""
+    stages = speed.list_stage_slowdowns(variant, exit_ends[-1])
+    return np.array(stages + [stages[end - 1] for end in exit_ends])
+
+
+def _find_reference_times(profile: Profile) -> dict[str, tuple[float, ...]]:
+    if profile.speeds is None:
+        return {}
+    reference_s = {}
+    for name, info in profile.variants.items():
+        times_s = info.stage_s["device"] + info.head_s["device"]
+        reference_s[name] = tuple((times_s / list_slowdowns(profile.speeds[0], name, profile.exit_ends)).tolist())
+    return reference_s
 
 
 def _tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores, Cores] | None:

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, list_slowdowns
 from drlctl.runtime.messages import TIERS, NodeTelemetry, Speed, Tier
-from drlctl.runtime.profiling.profile import Cores, Profile, slowed_times
+from drlctl.runtime.profiling.profile import Cores, Profile
 
 MAX_CORES = 1024
 
@@ -32,28 +32,44 @@ class TierSpeed(NamedTuple):
 
 
 def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
-    """The speeds of the nodes for this version of a model.  Until a node has measured it, its speed for another one stands in."""
-    return {node.tier: TierSpeed(node.speeds.get(version) or next(iter(node.speeds.values())), node.cores) for node in nodes if node.speeds}
+    """The speeds of the nodes for this version of a model.  Until a node has measured it, its mean speed for another one stands in."""
+    speeds = {}
+    for node in nodes:
+        if node.speeds:
+            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=())
+            speeds[node.tier] = TierSpeed(speed, node.cores)
+    return speeds
 
 
-def profile_at_speeds(reference: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
-    """A reference profile (runtime/profiling/reference.py) with these speeds.  Other tiers keep the reference times."""
-    every = {tier: speeds.get(tier, TierSpeed(Speed())) for tier in TIERS}
-    decoding: dict[str, float] = {tier: one.speed.decoding for tier, one in every.items()}
+def profile_at_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
+    """A profile that names its speeds, such as a reference profile, with these speeds in their place.  Other tiers stay as they are."""
+    for tier, speed in speeds.items():
+        profile = _change_speed(profile, tier, speed)
+    return profile
+
+
+def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
+    """Codecs and look-ups follow the speed of decoding.  Decoding has one thread, so a request gains less from threads than its stages."""
+    assert profile.speeds is not None, "it stems from a reference profile"
+    speeds = dict(zip(TIERS, profile.speeds, strict=True))
+    before = speeds[tier]
+    now = speeds[tier] = reported.speed
+    slowed = profile.slowed({tier: now.decoding / before.decoding})
     variants = {}
-    for name, info in reference.variants.items():
-        stages: dict[str, float] = {tier: one.speed.of(name) for tier, one in every.items()}
-        variants[name] = replace(
-            info.slowed(decoding), stage_s=slowed_times(info.stage_s, stages), head_s=slowed_times(info.head_s, stages)
-        )
-    full = variants[reference.full_variant]
-    return replace(
-        reference,
-        variants=variants,
-        files=reference.files and reference.files.slowed(decoding),
-        machines={tier: replace(reference.machines[tier], full_model_s=full.whole_s(tier), cores=one.cores) for tier, one in every.items()},
-        speeds=tuple(one.speed for one in every.values()),
-    )
+    for name, info in profile.variants.items():
+        factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(before, name, profile.exit_ends)
+        times_s = tuple((factors * (info.stage_s[tier] + info.head_s[tier])).tolist())
+        stage_s = {**info.stage_s, tier: times_s[: profile.num_stages]}
+        head_s = {**info.head_s, tier: times_s[profile.num_stages :]}
+        variants[name] = replace(slowed.variants[name], stage_s=stage_s, head_s=head_s)
+    whole_s = variants[profile.full_variant].whole_s(tier)
+    cores = reported.cores
+    if slowed.files is not None and cores.speedup > 1:
+        fixed_s, per_byte_s = slowed.files.decode_s[tier]
+        threaded_share = whole_s / (whole_s + fixed_s + per_byte_s * slowed.input_bytes)
+        cores = Cores(cores.number, 1 + threaded_share * (cores.speedup - 1))
+    machine = replace(profile.machines[tier], full_model_s=whole_s, cores=cores)
+    return replace(slowed, variants=variants, machines={**profile.machines, tier: machine}, speeds=tuple(speeds.values()))
 
 
 def at_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:
@@ -70,9 +86,11 @@ def _at_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
     index = TIERS.index(tier)
     before, now = model.speeds[index], reported.speed
     decoding = now.decoding / before.decoding
-    variants = [model.decisions[owner].variant for owner in model.exit_path_decision]
     bounds = np.minimum([0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends], model.exit_path_ends)
-    factors = np.where(bounds[index] < bounds[index + 1], [now.of(name) / before.of(name) for name in variants], decoding)
+    starts, stops = bounds[index : index + 2]
+    factors = np.where(
+        starts < stops, _average_slowdowns(model, now, starts, stops) / _average_slowdowns(model, before, starts, stops), decoding
+    )
     decoding_s = model.decoding_s[f"{tier}_s"]
     times_s = decoding * decoding_s + factors * np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
     return replace(
@@ -82,3 +100,20 @@ def _at_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
         speeds=tuple(now if each == tier else speed for each, speed in zip(TIERS, model.speeds, strict=True)),
         tier_cores=tuple(reported.cores if each == tier else model.cores(each) for each in TIERS),
     )
+
+
+def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
+    """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads that it runs after them."""
+    decisions = [model.decisions[owner] for owner in model.exit_path_decision]
+    slowdowns = np.array([speed.of(decision.variant) for decision in decisions])
+    num_stages = model.exit_ends[-1]
+    ends = np.array([*range(1, num_stages + 1), *model.exit_ends])
+    is_run = (starts[:, None] < ends) & (ends <= stops[:, None])  # [V, stages + exits]
+    is_run[:, num_stages:] &= [
+        [decision.early_exit or exit == decision.exit for exit in range(len(model.exit_ends))] for decision in decisions
+    ]
+    for variant, reference_s in model.reference_s.items():
+        weights_s = is_run * reference_s
+        own = weights_s.any(axis=1) & [decision.variant == variant for decision in decisions]
+        slowdowns[own] = weights_s[own] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[own].sum(axis=1)
+    return slowdowns

@@ -297,21 +297,27 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def segments(self, tier: Tier | None = None, early_exit: bool = False) -> list[tuple[int, int, int | None]]:
         """(start, stop, exit) of all segments that a tier may run; None: any tier.
 
-        With early exits, segments also end and start at exits, and heads run alone.
+        With early exits, segments also end and start at exits, and heads run alone.  Every tier also has single stages, to time them.
         """
         ends = dict(enumerate(self.exit_ends))
         bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, self.num_stages) for i in range(j)]
         last: list[tuple[int, int, int | None]] = [(i, end, exit) for exit, end in ends.items() for i in range(end)]
         heads: list[tuple[int, int, int | None]] = [(end, end, exit) for exit, end in ends.items() if early_exit and end < self.num_stages]
         between = set(self.exit_ends) if early_exit else set()
+        stages = self.list_stages()
         match tier:
             case "device":
-                every = [segment for segment in bodies + last if segment[0] in {0, *between}] + heads
+                every = [segment for segment in bodies + last if segment[0] in {0, *between} or segment in stages] + heads
                 return [segment for segment in every if segment[1] <= self.largest_segment(tier)[1]]
             case "cloud":
-                return [segment for segment in bodies if segment[1] in between] + last + heads
+                return [segment for segment in bodies if segment[1] in between or segment in stages] + last + heads
             case _:
                 return bodies + last + heads
+
+    def list_stages(self) -> list[tuple[int, int, int | None]]:
+        """(start, stop, exit) of each single stage, with the head of the exit that follows it, if any."""
+        exits = {end: exit for exit, end in enumerate(self.exit_ends)}
+        return [(stage, stage + 1, exits.get(stage + 1)) for stage in range(self.num_stages)]
 
     def largest_segment(self, tier: Tier) -> tuple[int, int, int]:
         """(start, stop, exit) of the most that a tier runs: the whole network, but on a device only the first model of a task."""

@@ -1,7 +1,7 @@
 """The speed of this host for one model: measured on random inputs, and then corrected by the times of requests.
 
-A measurement gives the slowdown of each variant.  Requests multiply all of them by one factor, because what slows a running host, such
-as heat or another program, slows every variant.
+A measurement gives the slowdown of each variant, and of each of its stages.  Requests multiply all of them by one factor, because what
+slows a running host, such as heat or another program, slows them all.
 """
 
 from __future__ import annotations
@@ -11,17 +11,22 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from timeit import timeit
 from typing import NamedTuple
 
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Speed, Tier
-from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN
+from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT
 
 MEASURING_S, MOST_RUNS = 0.2, 10
 """A variant runs until one of the two is reached.  A quota of processor time shows only in runs longer than its period, usually 0.1 s."""
+FEWEST_ROUNDS = 2
+"""Runs of each single stage, however long they take.  The first one is slowed by its allocations."""
 LONG_RUN_S = 1.0
 """A first run that takes longer is the measurement.  Else it only warms up."""
 WINDOW_S, FEWEST_RUNS, MOST_KEPT = 4.0, 5, 64
@@ -43,15 +48,25 @@ def measure_speed(engine: Engine, must_stop: Callable[[], bool], tier: Tier = "e
     """Run each variant as far as the tier can, with one thread and with all.  None once `must_stop` says so.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
+    percents = {}
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
         single[variant] = alone[variant] = _slowdown(engine, variant, tier, must_stop)
-        if not must_stop() and (threaded := engine.threaded(variant)) is not None:
+        threaded = engine.threaded(variant)
+        if not must_stop() and threaded is not None:
             alone[variant] = min(single[variant], _slowdown(threaded, variant, tier, must_stop))
+        fastest = threaded if threaded is not None and alone[variant] < single[variant] else engine
+        if manifest.largest_segment(tier)[1] > 1:
+            percents[variant] = _compare_stages(fastest, variant, must_stop)
         if must_stop():
             return None
     full = manifest.full_variant
     is_on_cpu = engine.providers().get(full) == (CPU,)
-    return Speed(tuple(alone.items()), decoding=single[full] if is_on_cpu else 1.0, speedup=min(single[full] / alone[full], MAX_SLOWDOWN))
+    return Speed(
+        tuple(alone.items()),
+        decoding=single[full] if is_on_cpu else 1.0,
+        speedup=min(single[full] / alone[full], MAX_SLOWDOWN),
+        stage_percents=tuple(percents.items()),
+    )
 
 
 def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], bool]) -> float:
@@ -69,6 +84,26 @@ def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], 
     while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not must_stop():
         runs_s.append(run_s())
     return _bounded(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
+
+
+def _compare_stages(engine: Engine, variant: str, must_stop: Callable[[], bool]) -> tuple[int, ...]:
+    """The slowdown of each stage in percent of the whole variant's.
+
+    The stages take turns, as in a request.  The fastest run of each counts, because a pause of the host hits only some of them.
+    """
+    manifest = engine.manifest
+    stages = manifest.list_stages()
+    rng = np.random.default_rng(0)
+    runs = [partial(engine.run, variant, *stage, random_inputs(manifest.variants[variant], stage[0], rng)) for stage in stages]
+    rounds_s: list[list[float]] = []
+    while len(rounds_s) < FEWEST_ROUNDS or (len(rounds_s) < MOST_RUNS and np.sum(rounds_s) < MEASURING_S):
+        if must_stop():
+            return ()
+        rounds_s.append([timeit(run, number=1) for run in runs])
+    slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.reference_s(variant, *stage) for stage in stages], 1e-9)
+    weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.reference_s(variant, *stages[-1])]
+    percents = 100 * slowdowns / np.average(slowdowns, weights=np.maximum(weights_s, 1e-9))
+    return tuple(map(round, np.clip(percents, 1, MAX_STAGE_PERCENT)))
 
 
 def _bounded(slowdown: float) -> float:
@@ -134,10 +169,12 @@ class SpeedEstimate:
             return None
         speed = self._measured or Speed(((full_variant, 1.0),))
         slowdowns = tuple((variant, _bounded(slowdown * (factor or 1.0))) for variant, slowdown in speed.slowdowns)
-        return Speed(slowdowns, _bounded(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0)), speed.speedup)
+        return replace(speed, slowdowns=slowdowns, decoding=_bounded(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0)))
 
 
 def _difference(one: Speed, other: Speed) -> float:
     """The largest factor between two figures of the speeds, at least 1."""
     pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), *((one.of(name), value) for name, value in other.slowdowns)]
+    for name, percents in other.stage_percents:
+        pairs += zip(dict(one.stage_percents).get(name, ()), percents, strict=False)
     return max(max(pair) / min(pair) for pair in pairs)

@@ -13,6 +13,8 @@ NO_CONTENTION = (0.0, 0.0, 0.0)
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""
+MAX_STAGE_PERCENT = 10_000
+StagePercents = Annotated[tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_STAGE_PERCENT)], ...], msgspec.Meta(max_length=256)]
 
 
 class Speed(msgspec.Struct, frozen=True, array_like=True):
@@ -24,6 +26,8 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     """Slowdown of decoding picture files, which a GPU does not help with."""
     speedup: Annotated[float, msgspec.Meta(ge=1.0, le=MAX_SLOWDOWN)] = 1.0
     """Gain from several threads.  Stages take this many times as long beside other requests."""
+    stage_percents: Annotated[tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
+    """(variant, slowdown of each stage in percent of the variant's).  They are whole numbers, so that heartbeats stay small."""
 
     @property
     def slowdown(self) -> float:
@@ -33,6 +37,13 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     def of(self, variant: str) -> float:
         """The slowdown of a variant.  One that was not measured counts as the full model."""
         return dict(self.slowdowns).get(variant, self.slowdown)
+
+    def list_stage_slowdowns(self, variant: str, num_stages: int) -> list[float]:
+        """The slowdown of each stage, and of the head that follows it.  Stages that were not measured have that of the variant."""
+        percents = dict(self.stage_percents).get(variant, ())
+        if len(percents) != num_stages:
+            percents = (100,) * num_stages
+        return [self.of(variant) * percent / 100 for percent in percents]
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):

@@ -73,7 +73,7 @@ def as_measured(reference: Profile, in_use: BundleManifest, requests: Sequence[R
     """
     speeds = _median_speeds(requests)
     has_cloud = 2 * sum("cloud" in request.speeds for request in requests) > len(requests)
-    profile = _with_inputs(profile_at_speeds(reference, {"cloud": speeds["edge"], **speeds}), requests)
+    profile = profile_at_speeds(_with_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
     given = in_use.cost_model
     scenario = Scenario(
         name=in_use.provenance.scenario,

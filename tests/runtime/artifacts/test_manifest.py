@@ -43,9 +43,9 @@ def test_possible_decisions_pass(digits_model: Path) -> None:
 
 
 def test_segments_of_a_tier_are_those_that_decisions_give_it(digits_model: Path) -> None:
-    """`segments` lists exactly the segments that valid decisions use."""
+    """`segments` lists exactly the segments that valid decisions use, and the single stages that a node times."""
     manifest = load_manifest(digits_model)
-    given: dict[Tier, set[tuple[int, int, int | None]]] = {tier: set() for tier in TIERS}
+    given: dict[Tier, set[tuple[int, int, int | None]]] = {tier: set(manifest.list_stages()) for tier in TIERS}
     for exit, end in enumerate(manifest.exit_ends):
         for q in range(end + 1):
             for p in range(q + 1):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+from pathlib import Path
+
 import pytest
 
-from drlctl.runtime.inference.speed import SMALL_CHANGE_S, SpeedEstimate, Timing
-from drlctl.runtime.messages import Speed
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.speed import SMALL_CHANGE_S, SpeedEstimate, Timing, measure_speed
+from drlctl.runtime.messages import TIERS, Speed, Tier
 
-MEASURED = Speed((("fp32", 10.0), ("int8", 20.0)), decoding=4.0, speedup=2.0)
+MEASURED = Speed((("fp32", 10.0), ("int8", 20.0)), decoding=4.0, speedup=2.0, stage_percents=(("fp32", (50, 150)),))
 NOT_DECODED = Timing(0.0, 0.0)
 
 
@@ -25,6 +29,7 @@ def test_slower_requests_slow_every_variant() -> None:
     speed = after([30.0] * 5)
     assert speed is not None
     assert (speed.of("fp32"), speed.of("int8"), speed.decoding) == pytest.approx((30.0, 60.0, 12.0))
+    assert speed.list_stage_slowdowns("fp32", 2) == pytest.approx([15.0, 45.0])
 
 
 def test_decoding_has_a_speed_of_its_own() -> None:
@@ -60,3 +65,22 @@ def test_a_new_measurement_replaces_old_requests() -> None:
     estimate.add("fp32", Timing(9.0, 0.01), NOT_DECODED, 1.0, is_alone=True)
     estimate.measured(MEASURED)
     assert estimate.report("fp32", 2.0) == MEASURED
+
+
+@pytest.mark.parametrize("tier", TIERS)
+def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path, tier: Tier, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = Engine(digits_model)
+    manifest = engine.manifest
+
+    def time_stage(run: partial[object], number: int) -> float:
+        variant, start, stop, exit, _ = run.args
+        assert (start, stop, exit) in manifest.segments(tier)
+        run()
+        return number * manifest.reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
+
+    monkeypatch.setattr("drlctl.runtime.inference.speed.timeit", time_stage)
+    speed = measure_speed(engine, lambda: False, tier)
+    assert speed is not None
+    percents = dict(speed.stage_percents)
+    assert percents["fp32"] == (100,) * manifest.num_stages
+    assert percents["int8"][1] / percents["int8"][0] == pytest.approx(4, rel=0.03)

@@ -15,7 +15,6 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import WorkloadConfig, draw_requests, mean_rate_per_s
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Outcome, Speed, Tier
-from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.recorder import Recorded
@@ -57,7 +56,8 @@ def test_the_pair_has_the_machines_links_pictures_and_load_that_were_seen() -> N
     scenario, profile = measured(requests_at(STEADY_S, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04, file_bytes=300_000))
     hardware = hardware_of(scenario, profile)
     assert [hardware.machines[tier].full_model_s for tier in ("device", "edge")] == pytest.approx([20 * 0.031, 0.5 * 0.031])
-    assert profile.cores(scenario.topology, "edge") == Cores(4, 2.0)
+    cores = profile.cores(scenario.topology, "edge")
+    assert (cores.number, cores.speedup) == pytest.approx((4, (2 + 31) / (2 + 15.5))), "2 ms of decoding gain nothing from threads"
     link = hardware.links["uplink"]
     assert (link.rate_bytes_per_s, link.delay_s, link.emulated) == (pytest.approx(2e5), 0.04, False)
     assert (profile.input_bytes, profile.has_cloud) == (300_000, False)
@@ -83,7 +83,7 @@ def test_the_simulated_device_reaches_its_edge_and_no_cloud() -> None:
 
 def test_others_take_their_share_of_all_cores_of_the_edge() -> None:
     """Two of four cores, each of which needs 31 ms for a request."""
-    scenario, _ = measured(requests_at(STEADY_S, neighbours_load=0.5))
+    scenario, _ = measured(requests_at(STEADY_S, neighbours_load=0.5, tensor_bytes=1000))
     assert mean_rate_per_s(scenario.background) == pytest.approx(2 / 0.031)
 
 
