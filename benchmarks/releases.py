@@ -38,9 +38,10 @@ from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
 from drlctl.runtime.messages import ControllerReport, StatusReport
 from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.model_policy import ModelPolicy
-from drlctl.serving.site.releases import ReleaseFolder, publish
+from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.system.status import Questions, SystemStatus
 from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.publishing import publish
 
 RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
 NODES = {"cloud": "", "edge": "cloud", "device": "edge", "other": "edge"}

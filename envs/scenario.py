@@ -108,6 +108,19 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         check_ranges(self)
 
 
+class SiteConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Services of the machines of a site.  Simulators and environments have none."""
+
+    discovery: bool = False
+    """Whether edges announce themselves by mDNS, so that devices find them at new addresses without the controller.
+    Both need the extra `mdns`."""
+    traces_url: Annotated[str, msgspec.Meta(pattern=r"^(https?://.+)?$")] = ""
+    """Receiver to which each device sends OpenTelemetry traces (OTLP over HTTP), like http://127.0.0.1:4318.
+    Devices need the extra `otel`. Default: no traces."""
+    max_traces_per_s: AtLeastOne = 5
+    """Most traces of a device in a second: failed requests first, then the slowest."""
+
+
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of one problem."""
 
@@ -143,6 +156,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Training of the policy."""
     evaluation: EvaluationConfig = EvaluationConfig()
     """Live comparison of policies."""
+    site: SiteConfig = SiteConfig()
+    """Discovery and traces."""
 
     def __post_init__(self) -> None:
         if self.job is not None:
@@ -312,13 +327,17 @@ def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
 
 
 def _load_tables(path: Path) -> dict[str, Any]:
-    """The tables of a scenario file.  With `extends`, they change those of a scenario that is installed with drlctl."""
-    tables = load_toml(path)
+    return extend_tables(load_toml(path), str(path))
+
+
+def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
+    """All tables of a scenario.  With `extends`, the given ones change those of a shipped scenario.  Raises InvalidConfig."""
+    tables = dict(tables)
     base = tables.pop("extends", None)
     if base is None:
         return tables
     if base not in shipped_scenarios():
-        raise InvalidConfig(f"{path}: extends: {unknown_name('scenario', str(base), shipped_scenarios())}")
+        raise InvalidConfig(f"{origin}: extends: {unknown_name('scenario', str(base), shipped_scenarios())}")
     return changed(_load_tables(SCENARIO_DIR / f"{base}.toml"), tables)
 
 

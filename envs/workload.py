@@ -21,8 +21,6 @@ from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.topology import require
 from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
 
-ALLOWANCE_KEYS = ("workload.max_changed_answers", "workload.allow_lossy")
-
 
 class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Requests of one device: a Markov-modulated Poisson process with two states, calm and burst.

@@ -14,6 +14,7 @@ EXTRAS = {
     "train": ("torch", "stable_baselines3"),
     "report": ("matplotlib",),
     "otel": ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http"),
+    "mdns": ("zeroconf",),
     "tensorboard": ("tensorboard",),
     "ray": ("ray",),
     "pettingzoo": ("pettingzoo",),

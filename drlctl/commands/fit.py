@@ -162,7 +162,7 @@ def _release(site: Path, version: TrainedVersion, built: NewVersion, *, trial: b
     from drlctl.runtime.models.spec.zoo import ZOO
     from drlctl.workflows.releasing import follow, release_trained
 
-    release, order = release_trained(site, version, "trial" if trial else "direct")
+    release, order = release_trained(site, version, "trial" if trial else "direct", note)
     note(f"release {release.number}: {release.label}")
     end = follow(site, order, note)
     if end.result == "withdrawn":

@@ -109,7 +109,7 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """
     from msgspec.structs import replace
 
-    from drlctl.workflows.generalist import read_site_scenario
+    from drlctl.serving.site.description import read_site_scenario
 
     settled = keys_below(settings, ("topology", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.source"))
     refuse_beside("--set", "the machines of a site have their own places and data", settled)

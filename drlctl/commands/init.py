@@ -24,8 +24,9 @@ def command(
     models: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[MODEL]...",
-            help="Models of the first release, as `drlctl models list` names them [default: none; a site that exists needs none].",
+            metavar="[MODEL]... [SCENARIO]",
+            help="Models of the first release, as `drlctl models list` names them, and a scenario that describes the site: a .toml"
+            " file or a shipped one [default: the scenario's models; local].",
             show_default=False,
             autocompletion=complete_model,
         ),
@@ -48,7 +49,7 @@ def command(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Setting of all machines, like topology.edge.cores=2; may be repeated. The site keeps its other settings. KEY= resets"
+            help="Key of the description, like topology.edge.cores=2; may be repeated. The site keeps its other settings. KEY= resets"
             " one [default: none].",
         ),
     ] = None,
@@ -64,16 +65,12 @@ def command(
     It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
     options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
     """
-    from drlctl.envs.workload import ALLOWANCE_KEYS
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.serving.site.folder import NODE_NAME, site_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, machine_name
-    from drlctl.serving.site.releases import publish
-    from drlctl.workflows.releasing import choose_policies
     from drlctl.workflows.site import founding, services
-    from drlctl.workflows.training.measured_site import renew_policy
 
     require_posix()
     configure()
@@ -84,13 +81,10 @@ def command(
     if service:
         services.check_systemd()
     with ProgressLine() as progress:
-        first = founding.first_release(folder, models or (), bundle, progress)
-    founding.prepare_site(folder, listen, http, address or (), settings or ())
-    if first is not None:
-        model_dirs, trained = first
-        publish(folder, model_dirs, choose_policies(folder, model_dirs, trained))
-    elif any(setting.startswith(ALLOWANCE_KEYS) for setting in settings or ()):
-        note(renew_policy(folder))
+        release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
+    founding.prepare_site(folder, listen, http, address or ())
+    if release is not None:
+        release()
     options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
     machine = founding.prepare_node(folder, name, tier, options)
     units = [services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])]
@@ -107,12 +101,14 @@ def command(
 
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
+    from drlctl.serving.site.description import read_site_scenario
     from drlctl.serving.site.members import read_members
     from drlctl.workflows.site.founding import new_token, page_address
 
     members = read_members(folder)
     print_text(f"The site runs, {how}. Its state is in {folder}")
-    print_text(f"Settings: {', '.join(members.settings) or 'the defaults'}")
+    note(*read_site_scenario(folder).topology.emulation_notice())
+    print_text("Settings: `drlctl release --describe` prints them")
     print_text(f"Live page: {page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
     for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 else ():
         print_text()

@@ -8,14 +8,16 @@ from drlctl.console.output import note
 
 
 def command(wait: WaitOption = True, site: SiteOption = None, as_json: JsonOption = False) -> None:
-    """Go back to a site's previous release.
+    """Go back to a site's previous release, with its settings.
 
     Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
     """
+    from drlctl.serving.site.description import list_changes, read_description
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.releases import order_rollback
 
     site = site or site_dir()
+    before = read_description(site)
     release, order = order_rollback(site)
-    note(f"back to release {release.number}: {release.label}")
+    note(f"back to release {release.number}: {release.label}", *list_changes(before, release.description).values())
     follow_order(site, order, wait, as_json)

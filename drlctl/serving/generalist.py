@@ -7,23 +7,41 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics.generalist import generalist_start
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, pack_bundle
 from drlctl.envs.cost.catalogue import catalogue_for_any_machines, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import schema_of
-from drlctl.envs.scenario import Scenario, Techniques, load_scenario
-from drlctl.runtime.artifacts.losses import find_techniques
+from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
+from drlctl.runtime.artifacts.losses import PICTURE_CODECS, find_techniques
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.serving.model_policy import ModelPolicy
 
 log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
+LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "relieves_overload", "link_ranges", "shortest_gap_s")
+"""The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
+
+
+def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
+    """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
+
+    If it names none for pictures, they are those for which a build collects evidence.
+    """
+    codecs = scenario.techniques.picture_codecs
+    if codecs == NO_TECHNIQUES.picture_codecs:
+        codecs = PICTURE_CODECS
+    return reference_profile(model_dir, sorted({*codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)}))
 
 
 def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
@@ -60,10 +78,48 @@ def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "")
     return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
 
 
+def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
+    """A policy for another scenario, or for the reference profile of another version.  `tell` gets a line if the policy was trained.
+
+    Trained networks stay.  They score each candidate by its predicted costs, so they fit any catalogue.
+    """
+    general = make_general_policy(profile, scenario, policy.chooser)
+    trained = policy.bundle.manifest
+    if not trained.provenance.timesteps:
+        return general
+    tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
+    fresh = general.bundle.manifest
+    learned = {name: getattr(trained.cost_model, name) for name in LEARNED_FIELDS}
+    cost_model = _set_prices(replace(fresh.cost_model, **learned), scenario)
+    manifest = replace(trained, cost_model=cost_model, catalogue_digest=fresh.catalogue_digest, scores={})
+    return general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays))
+
+
+def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
+    """A policy with the scenario's weights, powers and factors.  `tell` gets a line if it had others."""
+    own = policy.bundle.manifest.cost_model
+    priced = _set_prices(own, scenario)
+    if priced == own:
+        return policy
+    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's description")
+    return ModelPolicy(policy.bundle.fitted(priced), policy.chooser, policy.all_decisions and _set_prices(policy.cost_model, scenario))
+
+
+def _set_prices(cost_model: CostModel, scenario: Scenario) -> CostModel:
+    return replace(
+        cost_model,
+        objective=scenario.objective,
+        compute_power=scenario.topology.compute_power,
+        radio_power=scenario.topology.radio_power,
+        queue_factors=scenario.queue_factors or cost_model.queue_factors,
+        fleet_factors=scenario.fleet_factors or cost_model.fleet_factors,
+    )
+
+
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, within_profile(scenario, profile))
-    every = msgspec.structs.replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
+    every = replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
         if not any(name in find_techniques(profile, decision) for decision in useful):
@@ -73,7 +129,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
-    replace = msgspec.structs.replace
     full = profile.variants[profile.full_variant]
-    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(full.exit_taken and profile.models))
+    wants_exits = scenario.techniques.early_exit or profile.models
+    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(wants_exits and full.exit_taken))
     return replace(scenario.of_model(profile.model), techniques=techniques, job=None)

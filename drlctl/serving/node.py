@@ -22,6 +22,7 @@ from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
+from drlctl.runtime.node.workers.release_loader import Configurator
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.serving.device_policy import PolicyLoader
@@ -50,6 +51,7 @@ def serve(
     on_outcome: Callable[[Outcome], None] | None = None,
     make_front: Callable[[PagesConfig, Health], Front] | None = None,
     scenario: Scenario | None = None,
+    configurator: Configurator | None = None,
 ) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a bundle or a cost model, otherwise device-only.
 
@@ -59,7 +61,7 @@ def serve(
     fallback = _fallback(config)
     policies = _bundles(config, scenario) if config.tier == "device" else None
     if pages is None and not is_supervised():
-        return run_node(config, fallback, on_outcome=on_outcome, policies=policies)
+        return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
     from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
 
     health = NodeHealth()
@@ -73,7 +75,7 @@ def serve(
         elif pages is not None:
             http = stack.enter_context(contextlib.closing(pages.serve(health))).address
         stack.enter_context(notifying(health))
-        return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready)
+        return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready, configurator)
 
 
 def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> PolicyLoader:

@@ -85,7 +85,7 @@ def worst(ended: Iterable[SentOutcome], number: int) -> list[SentOutcome]:
 
 def endpoint_of(url: str) -> str:
     """The URL with the standard path for traces, if it has no path.  Raises InvalidConfig."""
-    expected = f"--traces must be the URL of a receiver of OTLP over HTTP, like http://127.0.0.1:4318, got {url!r}"
+    expected = f"site.traces_url must be the URL of a receiver of OTLP over HTTP, like http://127.0.0.1:4318, got {url!r}"
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0

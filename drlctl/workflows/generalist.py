@@ -10,24 +10,8 @@ from pathlib import Path
 
 from drlctl.agents.learned.bundle import Bundle, save_bundle
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.workload import ALLOWANCE_KEYS
-from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.profiling.reference import reference_profile
-from drlctl.runtime.transport.codecs import is_for_pictures
-from drlctl.serving.generalist import SCENARIO, generalist_for
-from drlctl.serving.site.members import has_members, read_members
-
-
-def read_site_scenario(site: Path) -> Scenario:
-    """The scenario of a site's policies: `local` with the losses that the site allows.  Raises InvalidConfig."""
-    settings = read_members(site).settings if has_members(site) else ()
-    return load_scenario(SCENARIO, settings=[setting for setting in settings if setting.startswith(ALLOWANCE_KEYS)])
-
-
-def list_picture_codecs(scenario: Scenario) -> list[str]:
-    """The usual codecs of the generalist, and those that the owner has named."""
-    return sorted({*PICTURE_CODECS, *filter(is_for_pictures, scenario.workload.allow_lossy)})
+from drlctl.serving.generalist import SCENARIO, generalist_for, measure_reference
 
 
 def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
@@ -38,7 +22,7 @@ def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bund
     """
     scenario = scenario or load_scenario(SCENARIO)
     created_at = datetime.now(UTC).isoformat(timespec="seconds")
-    return generalist_for(reference_profile(model_dir, list_picture_codecs(scenario)), scenario, created_at)
+    return generalist_for(measure_reference(model_dir, scenario), scenario, created_at)
 
 
 @contextlib.contextmanager

@@ -1,25 +1,20 @@
-"""The operator's side of a release: choosing its policy, and following its rollout in the site's folder."""
+"""The operator's side of a release: releasing a trained version, and following its rollout in the site's folder."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle
 from drlctl.experiments.studies.fit.run import TrainedVersion
-from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
-from drlctl.runtime.profiling.reference import reference_profile
-from drlctl.serving.generalist import make_general_policy
-from drlctl.serving.model_policy import ModelPolicy
-from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, Way, publish
-from drlctl.workflows.generalist import list_picture_codecs, read_site_scenario
+from drlctl.serving.site.releases import Order, ReleaseFolder, RolloutState, Way
+from drlctl.workflows.publishing import publish
 
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
@@ -39,30 +34,7 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
     rollout: RolloutView
 
 
-def choose_policies(site: Path, model_dirs: Sequence[Path], trained: Bundle | None = None) -> list[ModelPolicy]:
-    """The new policies of a release of these models: `trained` for its model, and one for each whose present policy does not fit.
-
-    That one keeps the model's chooser, or is the generalist.  Raises InvalidConfig, UnknownModel and InvalidRelease.
-    """
-    folder = ReleaseFolder(site)
-    scenario = read_site_scenario(site)
-    present = folder.read(number).release if (number := folder.present()) else None
-    policies = [ModelPolicy(trained)] if trained is not None else []
-    for model_dir in model_dirs:
-        manifest = load_manifest(model_dir)
-        scenario.workload.allowance.check(manifest)
-        if trained is not None and trained.manifest.cost_model.model == manifest.model:
-            continue
-        chooser = ""
-        if present is not None and manifest.model in present.policies:
-            if folder.policy(present, manifest.model).cost_model.fits_version(manifest.version):
-                continue
-            chooser = present.policies[manifest.model].chooser
-        policies.append(make_general_policy(reference_profile(model_dir, list_picture_codecs(scenario)), scenario, chooser))
-    return policies
-
-
-def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> tuple[Release, Order]:
+def release_trained(site: Path, version: TrainedVersion, way: Way = "trial", tell: Callable[[str], None] = print) -> tuple[Release, Order]:
     """Order the rollout of a trained version.
 
     Raises InvalidRelease unless it is better than the version that the site serves and harms no class or client, and like `publish`.
@@ -76,8 +48,7 @@ def release_trained(site: Path, version: TrainedVersion, way: Way = "trial") -> 
             f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
             f" `drlctl release {version.folder}` releases it all the same"
         )
-    folders = [Path(version.folder)]
-    return publish(site, folders, choose_policies(site, folders), way)
+    return publish(site, [Path(version.folder)], way=way, tell=tell)
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:

@@ -55,6 +55,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     policies: dict[Name, ReleasedPolicy]
     """By model."""
     moves: tuple[ReleasedMove, ...] = ()
+    description: str = ""
+    """The site's settings, as the text of a scenario file (drlctl/serving/site/description.py)."""
 
     def moved_to(self, name: str, key: str) -> str | None:
         """The address to which the edge with this name and public key sends its devices; None if it keeps them."""

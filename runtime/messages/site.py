@@ -1,4 +1,4 @@
-"""Messages with which a machine joins a site, and learns its settings and its peers.
+"""Messages with which a machine joins a site, and learns its peers.
 
 machine                                  controller
   JoinQuery, with a token's key     ──►
@@ -64,8 +64,6 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     request_id: int = 0
     name: Name
     tier: Tier
-    settings: tuple[str, ...] = ()
-    """As `--set` takes them."""
     allowed: tuple[Holder, ...] = ()
     """The content of its keyring."""
     above: tuple[ServerPlace, ...] = ()

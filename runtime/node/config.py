@@ -52,6 +52,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Device only, used by `drlctl node`: the policy with which it decides until its controller gives it one."""
     cost_model: FilePath = ""
     """Device only, used by `drlctl node`: file with the cost model of the fallback."""
+    traces_url: str = ""
+    max_traces_per_s: int = 1
+    """These two are those of a scenario's [site]."""
+    deadline_s: NotNegative = 0.0
+    """Device only: the deadline of requests that name none; 0 leaves it to the clients."""
     max_similarity: Fraction = 1.0
     """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
     allowance: Allowance = DEFAULT_ALLOWANCE

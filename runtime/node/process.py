@@ -39,7 +39,7 @@ from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.cache_copier import CacheCopier
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
-from drlctl.runtime.node.workers.release_loader import ReleaseLoader
+from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
@@ -70,10 +70,11 @@ class NodeLoop:
         on_status: Callable[[StatusReport], None] | None = None,
         on_outcome: Callable[[Outcome], None] | None = None,
         policies: PolicyStore | None = None,
+        configurator: Configurator | None = None,
     ) -> None:
         """`on_status` gets the status once a second, and when it stops; `on_outcome` each outcome, once sent. Both must be quick.
 
-        `policies`: None if the node runs no learned policy.
+        `policies`: None if the node runs no learned policy. `configurator`: None if releases do not change its configuration.
         """
         self._config = config
         self._on_status = on_status
@@ -95,7 +96,7 @@ class NodeLoop:
             self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
             provision = Provision(config)
             self._engines = provision.engines
-            self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake)))
+            self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake, configurator)))
             equipment = equipment_of(config, provision, fallback, policies, self._releases.first())
             self.machine = build_machine(config, equipment)
             self._permissions = Permissions(config.tier, context.keyring)
@@ -311,6 +312,7 @@ def run_node(
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
     on_ready: Callable[[str, Collection[str], LocalLink], None] | None = None,
+    configurator: Configurator | None = None,
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
@@ -320,7 +322,7 @@ def run_node(
     require_posix()
     if config.training.networks:
         import_from_here(last=True)
-    with NodeLoop(config, fallback, on_status, on_outcome, policies) as node, stopping_on_signals(node.stop):
+    with NodeLoop(config, fallback, on_status, on_outcome, policies, configurator) as node, stopping_on_signals(node.stop):
         if on_ready is not None:
             on_ready(node.address, node.machine.node.models.versions.keys(), node.local)
         ready = {

@@ -4,6 +4,7 @@
                                                   no longer named or needed --> DropModel (machine.py)
 
 The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
+If a release changes the node's configuration, the node starts again, and only then reports that it uses the release.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class _Wanted:
     """A release of the controller's rollout, on its way to being ready."""
 
     held: HeldRelease | None = None
+    needs_restart: bool = False
     error: str = ""
     load_at_s: float = 0.0
     pause_s: float = RETRY_S
@@ -116,6 +118,7 @@ class Releases:
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
         wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
+        wanted.needs_restart = event.needs_restart
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
         wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
@@ -135,6 +138,9 @@ class Releases:
         ref = self.rollout.present
         if ref is None or ref == self.present.ref or (release := self._wanted[ref].held) is None:
             return []
+        if self._wanted[ref].needs_restart:
+            self._wanted[ref] = _Wanted(load_at_s=math.inf)
+            return [KeepRelease(ref=ref, restarts=True)]
         self._retire(self.present, at_s)
         if release.models != self.present.models:
             self._use(release.models.values())

@@ -178,6 +178,8 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     """By model; empty on edges and clouds."""
     moved_to: str | None = None
     """As in Offer."""
+    needs_restart: bool = False
+    """Whether the release gives the node another configuration."""
     error: str = ""
 
 
@@ -337,6 +339,8 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Keep a release for the node's next start."""
 
     ref: ReleaseRef | None
+    restarts: bool = False
+    """Whether the node then starts again, to get the configuration of this release."""
     """None: the node has none any more."""
 
 

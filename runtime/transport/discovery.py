@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib.util
 import ipaddress
 import logging
 import re
@@ -20,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import require
 from drlctl.runtime.keys.identity import KEY_PATTERN, OwnKey, is_signed, split_address
 from drlctl.runtime.transport.ip_version import own_hosts
 
@@ -81,8 +80,7 @@ class _Multicast(ABC):
     """A thread with multicast sockets, which are opened again when the host's addresses change. Raises MissingExtra."""
 
     def __init__(self) -> None:
-        if importlib.util.find_spec("zeroconf") is None:
-            raise missing_extra("--announce or --discover", "mdns")
+        require("mdns")
         self._closing = threading.Event()
         self._changed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="mdns", daemon=True)

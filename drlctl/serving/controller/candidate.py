@@ -14,6 +14,7 @@ from drlctl.runtime.messages import DecisionOrigin, Ended, Outcome, ReleaseRef
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.serving.controller.trial import Trial, TrialState
 from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.description import parse_description
 from drlctl.serving.site.releases import Way
 
 NO_REQUESTS_S = 5.0
@@ -26,6 +27,7 @@ class LoadedRelease:
 
     def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
         self.release, self.file = stored
+        self.scenario = parse_description(self.release.description)
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 

@@ -210,7 +210,7 @@ class Daemon:
     def _follow_members(self, router: Router) -> None:
         """Tell the machines of a site what has changed for them, and forget the removed ones."""
         if self._registry is not None:
-            for change in self._registry.changes():
+            for change in self._registry.changes(has_direct_route=self._supervisor.loaded.scenario.topology.has_direct_route):
                 self._send(router, *change)
             self._supervisor.forget(self._registry.removed)
 

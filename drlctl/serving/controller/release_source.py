@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.agents.learned.bundle import load_bundle
-from drlctl.runtime.artifacts.release import StoredRelease
+from drlctl.runtime.artifacts.release import Release, StoredRelease
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidConfig, InvalidRelease
 from drlctl.runtime.files import locked
 from drlctl.runtime.keys.keyring import Keyring
@@ -115,5 +115,5 @@ class ReleaseSource:
         policy = ModelPolicy(load_bundle(self._bundle, self.signers()))
         key = Keyring(self._keys).own if self._keys is not None else None
         with self.folder.writing():
-            stored = self.folder.add((), {policy.cost_model.model: self.folder.add_policy(policy)}, key)
+            stored = self.folder.add(Release(number=1, models=(), policies={policy.cost_model.model: self.folder.add_policy(policy)}), key)
         return Proposal(self.load(stored.release.number), "direct")

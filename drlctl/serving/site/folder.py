@@ -1,7 +1,7 @@
 """The folder of a site, which is the whole state of its controller.
 
 keys/           the controller's keyring
-members.json    machines, tokens and settings
+members.json    machines and tokens
 releases/       signed releases, and the state of the rollout
 files/          model files and bundles, by their hashes
 measured/       speeds, links and load, as the nodes have reported them

@@ -68,7 +68,7 @@ class Follower:
                 except NotAllowed as exc:
                     self._tell("the controller refuses this machine", str(exc))
                 except (DrlctlError, OSError) as exc:
-                    self._tell("this machine keeps its settings and its peers", str(exc))
+                    self._tell("this machine keeps its peers", str(exc))
 
     def _step(self) -> None:
         self._unsaved = exchange(self._dealer, self._query) or self._unsaved

@@ -1,4 +1,4 @@
-"""The machines, tokens and settings of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
+"""The machines and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
 
 from __future__ import annotations
 
@@ -30,8 +30,6 @@ ROLES_OF_PEERS: dict[tuple[Tier, Tier], tuple[Role, ...]] = {
     ("cloud", "edge"): ("peer",),
 }
 """(Tier of a machine, tier of another) -> the roles of the other one there."""
-DIRECT_ROUTE = "topology.cloud_uplink.emulated=false"
-"""With this setting, devices may also send requests straight to the cloud."""
 ROLES_ON_DIRECT_ROUTE: dict[tuple[Tier, Tier], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
 HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
 
@@ -81,7 +79,6 @@ class Members(msgspec.Struct, kw_only=True):
     """HOST:PORT of its pages."""
     hosts: tuple[str, ...] = ()
     """Names of its host for tokens; empty: the addresses of that host."""
-    settings: tuple[str, ...] = ()
     machines: list[Member] = []
     invitations: list[Invitation] = []
     removed: list[str] = []
@@ -169,9 +166,8 @@ class Members(msgspec.Struct, kw_only=True):
             *(Holder(name=f"removed machine {key[:8]}", key=key, roles=("invited",)) for key in self.removed),
         ]
 
-    def membership(self, machine: Member, controller_key: str, others: Sequence[Holder]) -> Membership:
+    def membership(self, machine: Member, controller_key: str, others: Sequence[Holder], *, has_direct_route: bool = False) -> Membership:
         """What a machine may know of the site.  `others` as in `by_hand`."""
-        has_direct_route = DIRECT_ROUTE in self.settings
         roles_of_peers = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if has_direct_route else {})
         peers = [
             Holder(name=other.name, key=other.key, roles=roles)
@@ -181,9 +177,7 @@ class Members(msgspec.Struct, kw_only=True):
         tiers_above = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
         above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
-        return Membership(
-            name=machine.name, tier=machine.tier, settings=self.settings, allowed=(controller, *others, *peers), above=tuple(above)
-        )
+        return Membership(name=machine.name, tier=machine.tier, allowed=(controller, *others, *peers), above=tuple(above))
 
 
 def seen_from(place: Place, source: str) -> Place:

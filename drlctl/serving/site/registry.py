@@ -1,4 +1,4 @@
-"""The part of the controller that admits machines, and tells them their settings and peers."""
+"""The part of the controller that admits machines, and tells them their peers."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ class Registry:
         self._told: dict[str, Membership] = {}
         self._state: object = None
         self._is_failing = False
+        self._has_direct_route = False
         self._read()
 
     @property
@@ -66,8 +67,14 @@ class Registry:
         tier = self._tiers.get(sender.key, claimed)
         return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"
 
-    def changes(self) -> list[tuple[bytes, Membership | Refused]]:
-        """The memberships that have changed, each with its machine's connection.  Call it at least once a second."""
+    def changes(self, *, has_direct_route: bool = False) -> list[tuple[bytes, Membership | Refused]]:
+        """The memberships that have changed, each with its machine's connection.  Call it at least once a second.
+
+        `has_direct_route`: whether the release in use lets devices send requests straight to the cloud.
+        """
+        if has_direct_route != self._has_direct_route:
+            self._has_direct_route = has_direct_route
+            self._state = None
         try:
             if self._state == self._files() and all(self._place(machine) == machine.place for machine in self.machines):
                 return []
@@ -118,7 +125,7 @@ class Registry:
 
     def _membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self._members  # a device hears of no other device
-        return members.membership(machine, self._key, self._others)
+        return members.membership(machine, self._key, self._others, has_direct_route=self._has_direct_route)
 
     def _files(self) -> object:
         return file_state(self._folder / MEMBERS_NAME), file_state(self._folder / "keys" / "allowed.json")

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
@@ -24,7 +24,6 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFil
 from drlctl.runtime.artifacts.release import (
     Release,
     ReleasedModel,
-    ReleasedMove,
     ReleasedPolicy,
     StoredRelease,
     is_signed_by,
@@ -191,12 +190,9 @@ class ReleaseFolder:
         digest, files = pack_policy(policy)
         return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
 
-    def add(
-        self, models: Sequence[ReleasedModel], policies: dict[str, ReleasedPolicy], key: OwnKey | None, moves: Sequence[ReleasedMove] = ()
-    ) -> StoredRelease:
-        """Write a new release, within `writing`.  It is signed with `key`, if that is given.  Raises NotStored."""
-        number = max(self.numbers(), default=0) + 1
-        release = Release(number=number, models=tuple(models), policies=policies, moves=tuple(moves))
+    def add(self, draft: Release, key: OwnKey | None) -> StoredRelease:
+        """Write a release under the next number, within `writing`.  It is signed with `key`, if that is given.  Raises NotStored."""
+        release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_atomically(self.path / f"{release.number}.json", data)
@@ -243,80 +239,6 @@ def site_key(site: Path) -> OwnKey:
     if not has_key(site / "keys"):
         raise InvalidConfig(f"{site} is no site: run this on the controller's host, and name the folder with --site if it is another one")
     return Keyring(site / "keys").own
-
-
-def publish(
-    site: Path,
-    model_dirs: Sequence[Path],
-    policies: Sequence[ModelPolicy],
-    way: Way = "trial",
-    removed: Sequence[str] = (),
-    *,
-    is_signed: bool = True,
-) -> tuple[Release, Order]:
-    """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
-
-    It has the models in these folders, and those of the release in use that are not `removed`.
-    Models without one of `policies` keep theirs.
-    Without `is_signed`, only a controller and nodes without keys take it.
-    Raises InvalidConfig for a site without keys, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease, NotStored.
-    """
-    key = site_key(site) if is_signed else None
-    folder = ReleaseFolder(site)
-    with folder.writing():
-        present = folder.read(number).release if (number := folder.present()) else None
-        added = [folder.add_model(model_dir) for model_dir in model_dirs]
-        if len({one.model for one in added}) < len(added):
-            raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
-        models = {one.model: one for one in (*_without(present.models if present is not None else (), removed), *added)}
-        released = _add_policies(folder, present, models, policies)
-        release = folder.add(list(models.values()), released, key, present.moves if present is not None else ()).release
-        return release, folder.order(release.number, way)
-
-
-def _add_policies(
-    folder: ReleaseFolder, present: Release | None, models: Mapping[str, ReleasedModel], policies: Sequence[ModelPolicy]
-) -> dict[str, ReleasedPolicy]:
-    """Store a policy for each model: the given one, else that of the present release."""
-    given = {policy.cost_model.model: policy for policy in policies}
-    if not models:
-        raise InvalidRelease("a release needs a model, and this one would have none")
-    if unknown := given.keys() - models.keys():
-        raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(models)}")
-    released = {}
-    for name, model in models.items():
-        if name not in given:
-            if present is None:
-                raise InvalidRelease(f"the first release needs a policy for {name!r}")
-            given[name] = folder.policy(present, name)
-        given[name].bundle.check_built(folder.manifest(model))
-        released[name] = folder.add_policy(given[name])
-    return released
-
-
-def publish_move(site: Path, move: ReleasedMove) -> tuple[Release, Order]:
-    """Make a release that adds a move to the one in use, and order it without a trial.  An earlier move of either edge ends.
-
-    Raises InvalidConfig for a site without keys, InvalidRelease, also if another order is not yet carried out, and NotStored.
-    """
-    key = site_key(site)
-    folder = ReleaseFolder(site)
-    with folder.writing():
-        present = folder.read(folder.present()).release
-        coming, _ = folder.coming()
-        if coming not in (0, present.number):
-            raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
-        others = [one for one in present.moves if one.source not in (move.source, move.target)]
-        release = folder.add(present.models, present.policies, key, [*others, move]).release
-        return release, folder.order(release.number, "direct")
-
-
-def _without(models: Sequence[ReleasedModel], removed: Sequence[str]) -> list[ReleasedModel]:
-    names = [one.model for one in models]
-    for name in removed:
-        if name not in names:
-            raise InvalidRelease(unknown_name("model of the site", name, names))
-    return [one for one in models if one.model not in removed]
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:

@@ -26,11 +26,13 @@ from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
 from drlctl.runtime.models.build import build_version, ensure_model, ensure_models
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.progress import Progress
-from drlctl.serving.site.releases import Order, ReleaseFolder, publish
+from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.releases import Order, ReleaseFolder
 from drlctl.system.cluster import PublishedSystem
 from drlctl.system.workload import labelled_workload
 from drlctl.workflows.generalist import generalist_bundle
-from drlctl.workflows.releasing import LOOK_S, choose_policies, end_of
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.releasing import LOOK_S, end_of
 
 MODEL_NAME = "model"
 """Of the folder in the run with the last version that was released."""
@@ -48,7 +50,7 @@ def temporary_site(scenario: Scenario, trained: Bundle | None, progress: Progres
     bundle = trained or generalist_bundle(model_dirs[0], scenario)
     for_all_versions = bundle.fitted(replace(bundle.manifest.cost_model, model_version=""))
     with tempfile.TemporaryDirectory(prefix="drlctl-") as site:
-        publish(Path(site), model_dirs, choose_policies(Path(site), model_dirs, for_all_versions), is_signed=False)
+        publish(Path(site), model_dirs, [ModelPolicy(for_all_versions)], description=scenario, is_signed=False)
         yield Path(site)
 
 

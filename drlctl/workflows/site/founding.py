@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from drlctl.agents.learned.bundle import Bundle, load_bundle
-from drlctl.envs.scenario import changed
-from drlctl.runtime.config import setting_tables
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, new_seed
@@ -23,15 +23,27 @@ from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
 from drlctl.serving.http_server import parse_host_port
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.certificate import ensure_certificate
+from drlctl.serving.site.description import (
+    LABORATORY_KEYS,
+    check_no_files,
+    format_description,
+    list_fit_settings,
+    list_values,
+    name_models,
+    parse_description,
+    read_description,
+    select_keys,
+)
 from drlctl.serving.site.folder import NODE_NAME
 from drlctl.serving.site.machine import Machine, NodeOptions, own_key, read_machine, save_machine
 from drlctl.serving.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
-from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.serving.site.tokens import MAX_HOSTS, Token, encode_token
 from drlctl.system.monitor import until_stopped
 from drlctl.system.restarts import Restarter
-from drlctl.workflows.site.joined_node import everywhere, node_config, scenario_of
+from drlctl.workflows.publishing import change_description, publish
+from drlctl.workflows.site.joined_node import everywhere, node_config
 from drlctl.workflows.site.services import Unit
 
 CONTROLLER_PORT, PAGE_PORT = 7003, 7103
@@ -39,31 +51,63 @@ NODE_START_S = 600.0
 """Enough to load large models."""
 
 
-def first_release(folder: Path, models: Sequence[str], bundle: Path | None, progress: Progress) -> tuple[list[Path], Bundle | None] | None:
-    """The folders of the models, and the owner's policy if there is one; None if the site has a release.  Raises InvalidInput."""
-    releases = ReleaseFolder(folder)
-    if number := releases.present():
-        released = {one.model for one in releases.read(number).release.models}
-        if bundle is not None or not released >= set(models):
+class Change(NamedTuple):
+    """What the arguments of `init` or `release` ask for."""
+
+    models: list[str]
+    scenario: Scenario | None
+    settings: list[str]
+
+
+def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
+    """Tell the scenario among the arguments from the models.  A name of both means the model.  Raises InvalidConfig and NotAllowed."""
+    for name in arguments:
+        models = [other for other in arguments if other != name]
+        if name.endswith(".toml"):
+            scenario = load_scenario(name)
+            check_no_files("", format_description(scenario))
+            return Change(models, scenario, [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings])
+        if name in shipped_scenarios() and (scenario := load_scenario(name)).model != name:
+            return Change(models, scenario, list(settings))
+    return Change(list(arguments), None, list(settings))
+
+
+def plan_release(
+    folder: Path, change: Change, bundle: Path | None, progress: Progress, tell: Callable[[str], None]
+) -> Callable[[], object] | None:
+    """Check what `init` was given before it writes anything.  Returns the call that publishes it; None if nothing changes.
+
+    A scenario never replaces the description of a site that exists, because a container repeats its first command at each start.
+    Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
+    """
+    before = read_description(folder)
+    if before:
+        released = parse_description(before).models
+        if bundle is not None or not set(released) >= set(change.models):
             raise InvalidInput(
-                f"the site in {folder} exists, with {', '.join(sorted(released))}; `drlctl release` changes its models and its policy"
+                f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes its models and its policy"
             )
+        if change.scenario is not None:
+            given = name_models(change_description("", change.scenario, change.settings), released)
+            if other := list_values(given).items() - list_values(before).items():
+                raise InvalidInput(
+                    f"the site in {folder} exists, with another {min(other)[0]}; `drlctl release SCENARIO` changes its description"
+                )
+        elif change_description(before, None, change.settings) != before:
+            return partial(publish, folder, way="direct", settings=change.settings, tell=tell)
         return None
-    trained = load_bundle(bundle) if bundle is not None else None
-    models = models or ([trained.manifest.cost_model.model] if trained is not None else [])
+    if keys := select_keys(list_values(change_description("", change.scenario, change.settings)), LABORATORY_KEYS):
+        tell(f"a site has its real requests, machines and data, so only experiments with its description read {', '.join(keys)}")
+    policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
+    models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
     if not models:
         raise InvalidInput("a new site needs a model: give one of `drlctl models list`, such as `drlctl init digits-cnn`")
     model_dirs = [ensure_trained_model(name, progress) for name in models]
-    return model_dirs, trained
+    return partial(publish, folder, model_dirs, policies, description=change.scenario, settings=change.settings, tell=tell)
 
 
-def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = (), settings: Sequence[str] = ()) -> None:
-    """Make a site's folder, or change what is given of an existing one.
-
-    `settings` are changes, as in `change_settings`.  The other arguments are as in Members.  Raises InvalidConfig.
-    """
-    if not has_members(folder):
-        change_settings((), settings)  # a wrong setting leaves no folder behind
+def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:
+    """Make a site's folder, or change what is given of an existing one.  The arguments are as in Members.  Raises InvalidConfig."""
     if listen and not port_of(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
     check_listen(listen, insecure=False, keys=str(folder))
@@ -79,32 +123,7 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
         members.listen = listen or members.listen
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
-        members.settings = change_settings(members.settings, settings)
-        releases = ReleaseFolder(folder)
-        if settings and (number := releases.present()):
-            for model in releases.read(number).release.models:
-                scenario_of(members.settings).workload.allowance.check(releases.manifest(model))
     ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
-
-
-def change_settings(settings: Sequence[str], changes: Sequence[str]) -> tuple[str, ...]:
-    """A site's settings after these changes.  `KEY=VALUE` sets one key, `KEY=` resets one, and all others stay.
-
-    Raises InvalidConfig if the result is invalid, or if a reset finds nothing to remove.
-    """
-    for change in changes:
-        tables = setting_tables(change)
-        # an earlier setting stays unless the change overwrites all of it
-        kept = [setting for setting in settings if changed(setting_tables(setting), tables) != tables]
-        if change.partition("=")[2]:
-            kept.append(change)
-        elif len(kept) == len(settings):
-            raise InvalidConfig(
-                f"{change!r} resets nothing; expected the key of one of the site's settings: {', '.join(settings) or 'none'}"
-            )
-        settings = kept
-    scenario_of(settings)
-    return tuple(settings)
 
 
 def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions) -> Machine | None:

@@ -7,61 +7,37 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.workload import ALLOWANCE_KEYS
-from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
+from drlctl.runtime.config import named_files
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.extras import require
 from drlctl.runtime.files import locked
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.identity import with_key
-from drlctl.runtime.messages import TIERS, MembershipQuery, Place
+from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.training.access import TrainingAccess
+from drlctl.runtime.node.workers.release_loader import OtherConfiguration
+from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.training.access import TrainingAccess, allowed_names
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
 from drlctl.runtime.transport.sockets import from_this_host, host_of, is_local, is_wildcard, port_of, tcp_address
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.node import serve
 from drlctl.serving.site.certificate import ensure_certificate
+from drlctl.serving.site.description import parse_description
 from drlctl.serving.site.follower import Follower
 from drlctl.serving.site.machine import Machine, own_key
-from drlctl.serving.site.members import DIRECT_ROUTE
 from drlctl.serving.systemd import counts_as_started
-from drlctl.system.cluster import in_scenario
 from drlctl.system.state import STATE_NAME, RunningState, remove_state, start_s, write_state
 
 SERVER_PORT = 7000
 DEVICE_LISTEN = "tcp://127.0.0.1:7001"
 DEVICE_HTTP = "127.0.0.1:8000"
-SETTINGS = (
-    *(f"topology.{tier}." for tier in TIERS),
-    "topology.hedge",
-    "topology.idle_after_s",
-    "topology.max_in_flight",
-    "topology.peer_timeout_s",
-    "topology.routing",
-    "topology.telemetry_period_s",
-    "topology.radio",
-    "topology.compute_power.",
-    DIRECT_ROUTE,
-    "workload.max_similarity",
-    *ALLOWANCE_KEYS,
-)
-"""The beginnings of the keys that a site may set.  None of them names a file or a network."""
-
-
-def scenario_of(settings: Sequence[str]) -> Scenario:
-    """The scenario `local` with a site's settings.  Raises InvalidConfig."""
-    for setting in settings:
-        if not setting.startswith(SETTINGS):
-            raise InvalidConfig(f"a site's settings begin with {', '.join(SETTINGS)}; got {setting[:100]!r}")
-        if setting.startswith(ALLOWANCE_KEYS) and CODEC_SUFFIX in setting:
-            raise InvalidConfig(f"a site cannot have {setting[:100]!r}; that needs nodes that you start with `drlctl node`")
-    return load_scenario("local", settings=settings)
+DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
+"""The keys of a topology that no server reads."""
 
 
 def everywhere(port: int) -> str:
@@ -70,25 +46,28 @@ def everywhere(port: int) -> str:
     return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
 
 
-def node_config(folder: Path, machine: Machine) -> NodeConfig:
-    """The configuration of a machine's node.  Raises InvalidConfig.
+def node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
+    """The configuration of a machine's node, with the site's description.  Raises InvalidConfig.
 
     A device finds its edges in its keyring, so they may change while it runs.  An edge uses the cloud that has joined first.
-    A node needs no settings of the tiers below, so it does not start again when those change.
+    A node gets only the settings that it reads, so it does not start again when others change.
     """
+    scenario = parse_description(description)
     membership = machine.membership
     options = machine.options
     is_device = membership.tier == "device"
     listen = machine.options.listen or (DEVICE_LISTEN if is_device else everywhere(SERVER_PORT))
     if not is_device and not port_of(listen):
         raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
-    given = NodeConfig(
+    config = NodeConfig(
         name=membership.name,
         tier=membership.tier,
         listen=listen,
         keys="" if is_device and is_local(listen) else str(folder / "keys"),
         upstream=machine.addresses(membership.above[0])[0] if membership.tier == "edge" and membership.above else "",
         edges_in_keyring=is_device,
+        announce=scenario.site.discovery and membership.tier == "edge",
+        topology=_select_topology(scenario.topology, membership.tier, options.providers),
         controller=machine.controller,
         store_dir=str(folder / "files"),
         training=TrainingAccess(
@@ -96,11 +75,93 @@ def node_config(folder: Path, machine: Machine) -> NodeConfig:
             data=options.data or {},
             state_dir=str(folder / "jobs"),
             train_on=options.train_on or "",
+            private=scenario.fit.data.private,
         ),
     )
-    below = tuple(f"topology.{tier}." for tier in TIERS[: TIERS.index(membership.tier)])
-    settings = [setting for setting in membership.settings if not setting.startswith(below)]
-    return in_scenario(given, scenario_of(settings), providers=machine.options.providers or (), released=True)
+    if not is_device:
+        return config
+    workload = scenario.workload
+    return replace(
+        config,
+        discover=scenario.site.discovery,
+        traces_url=scenario.site.traces_url,
+        max_traces_per_s=scenario.site.max_traces_per_s,
+        deadline_s=workload.deadline_s,
+        max_similarity=workload.max_similarity,
+        allowance=scenario.workload.allowance,
+    )
+
+
+def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] | None) -> Topology:
+    """Of the other tiers, a node reads only the emulated speed.  `providers`: those that the machine's operator has chosen."""
+    for path in named_files(topology):
+        if path not in allowed_names():
+            raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
+    tiers = {name: topology.tier(name) for name in TIERS}
+    changes = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
+    changes[tier] = replace(tiers[tier], providers=providers or tiers[tier].providers)
+    if tier != "device":
+        changes |= {key: getattr(Topology(), key) for key in DEVICE_KEYS}
+    return replace(topology, **changes)
+
+
+class SiteConfigurator:
+    """Makes a node's configuration from its membership and its release.  It implements Configurator (runtime/node/workers)."""
+
+    def __init__(self, folder: Path, machine: Machine) -> None:
+        self._folder = folder
+        self._machine = machine
+        self.config = node_config(folder, machine)
+        self.number = 0
+        self.is_outdated = False
+        """Whether the process must start again."""
+
+    def fits(self, description: str) -> bool:
+        """Whether the node has the configuration of this description.  Raises DrlctlError if it could not start with that."""
+        config = node_config(self._folder, self._machine, description)
+        if config.discover or config.announce:
+            require("mdns")
+        if config.traces_url:
+            require("otel")
+            from drlctl.serving.traces import endpoint_of
+
+            endpoint_of(config.traces_url)
+        return config == self.config
+
+    def follow_membership(self, newer: Machine) -> None:
+        """Start again if the new membership changes the configuration."""
+        if node_config(self._folder, newer) != node_config(self._folder, self._machine):
+            self.restart()
+
+    def restart(self) -> None:
+        """Let the node finish its requests and end.  Any thread may call it."""
+        if not self.is_outdated:
+            self.is_outdated = True
+            log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def run_node(self, *, exit_with_parent: bool) -> int:
+        """Run the node with the configuration of its first release, and return the exit code."""
+        while True:
+            try:
+                return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
+            except OtherConfiguration as other:
+                self.config = node_config(self._folder, self._machine, other.release.description)
+                self.number = other.release.number
+
+    def _serve(self, config: NodeConfig) -> int:
+        pages = pages_of(self._folder, self._machine)
+        make_front = None
+        if config.tier == "device" and pages is not None:
+            from drlctl.fronts.http.front import HttpFront
+
+            make_front = HttpFront
+        if not config.traces_url:
+            return serve(config, pages, None, make_front, configurator=self)
+        from drlctl.serving.traces import Traces
+
+        with contextlib.closing(Traces(config.traces_url, config.name, config.max_traces_per_s)) as traces:
+            return serve(config, pages, traces.add, make_front, configurator=self)
 
 
 def http_address(machine: Machine) -> str:
@@ -121,20 +182,13 @@ def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:
 def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = False) -> int:
     """Run the machine's node until SIGTERM, and return the exit code.  Raises InvalidConfig, also if it runs already.
 
-    If a new membership changes its configuration, the node finishes its requests, and this program starts again.
+    If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
     """
     os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
-    config = node_config(folder, machine)
+    configurator = SiteConfigurator(folder, machine)
+    config = configurator.config
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
-    is_outdated = False
-
-    def on_saved(newer: Machine) -> None:
-        nonlocal is_outdated
-        if not is_outdated and node_config(folder, newer) != config:
-            is_outdated = True
-            log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
-            os.kill(os.getpid(), signal.SIGTERM)
 
     def accept(newer: Machine) -> None:
         node_config(folder, newer)
@@ -144,27 +198,18 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
             stack.enter_context(locked(folder / ".running.lock", wait=False))
         except BlockingIOError as exc:
             raise InvalidConfig(f"the node of {folder} runs already; `drlctl status` shows it") from exc
-        stack.enter_context(contextlib.closing(Follower(folder, machine, _query(machine, config), accept, on_saved)))
+        stack.enter_context(contextlib.closing(Follower(folder, machine, _query(machine, config), accept, configurator.follow_membership)))
         _publish(folder, machine, config)
         stack.callback(remove_state, folder / STATE_NAME, os.getpid())
         try:
-            code = _serve(config, pages_of(folder, machine), exit_with_parent)
+            code = configurator.run_node(exit_with_parent=exit_with_parent)
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception
-            if not is_outdated:
+            if not configurator.is_outdated:
                 raise
             code = 0
-    if is_outdated and not counts_as_started():  # otherwise systemd starts it again, so that its watchdog waits for the models
+    if configurator.is_outdated and not counts_as_started():  # else systemd starts it again, so that its watchdog waits for the models
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code
-
-
-def _serve(config: NodeConfig, pages: PagesConfig | None, exit_with_parent: bool) -> int:
-    config = replace(config, exit_with_parent=exit_with_parent)
-    if config.tier != "device" or pages is None:
-        return serve(config, pages)
-    from drlctl.fronts.http.front import HttpFront
-
-    return serve(config, pages, None, HttpFront)
 
 
 def _query(machine: Machine, config: NodeConfig) -> MembershipQuery:

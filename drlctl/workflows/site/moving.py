@@ -9,8 +9,8 @@ from drlctl.runtime.artifacts.release import ReleasedMove
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.site.releases import publish_move
 from drlctl.system.move import Moved, move
+from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import follow
 from drlctl.workflows.site.founding import edge_address
 
@@ -20,7 +20,9 @@ def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Call
     old, new = (edge_address(site, name) for name in (source, target))
 
     def release() -> None:
-        made, order = publish_move(site, ReleasedMove(source=source, source_key=split_address(old)[1], target=target, target_address=new))
+        made, order = publish(
+            site, way="direct", move=ReleasedMove(source=source, source_key=split_address(old)[1], target=target, target_address=new)
+        )
         tell(f"release {made.number}: {made.label}")
         if (end := follow(site, order, tell)).result == "withdrawn":
             raise InvalidRelease(end.reason)

@@ -16,12 +16,12 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidRelease, UnknownModel
 from drlctl.runtime.models.build import find_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import manifest_profile, reference_profile
+from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.serving.controller.recorder import Recorded, read_by_device
-from drlctl.serving.generalist import make_general_policy
+from drlctl.serving.generalist import measure_reference
+from drlctl.serving.site.description import read_site_scenario
 from drlctl.serving.site.folder import measured_dir
-from drlctl.serving.site.releases import ReleaseFolder, publish
-from drlctl.workflows.generalist import list_picture_codecs, read_site_scenario
+from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.as_measured import FEWEST_REQUESTS, as_measured, typical_device
 
 MOST_REQUESTS = 10_000
@@ -73,32 +73,11 @@ def measured_site(site: Path, requests: Sequence[Recorded]) -> MeasuredSite:
     return MeasuredSite(pair, bundle, reference, requests, _folder_of(manifest) is not None)
 
 
-def renew_policy(site: Path) -> str:
-    """Release the generalist with the choices that the site allows now, unless the policy is trained.  Returns a line for the owner.
-
-    Raises InvalidRelease and NotStored.
-    """
-    folder = ReleaseFolder(site)
-    present = folder.read(folder.present()).release
-    scenario = read_site_scenario(site)
-    untrained = [model for model in present.models if not folder.bundle(present, model.model).manifest.provenance.timesteps]
-    if not untrained:
-        return "the trained policy keeps those of its choices that are allowed; `drlctl train --site` trains one with further choices"
-    renewed = [
-        make_general_policy(_build_reference(folder.manifest(one), scenario), scenario, present.policies[one.model].chooser)
-        for one in untrained
-    ]
-    if all(one.cost_model.decisions == folder.policy(present, one.cost_model.model).cost_model.decisions for one in renewed):
-        return "these settings do not change the policy's choices; `drlctl models show` has the bound of each lossy one"
-    release, _ = publish(site, [], renewed, "direct")
-    return f"release {release.number} has a policy with the choices that are allowed now"
-
-
 def _build_reference(manifest: Manifest, scenario: Scenario) -> Profile:
     model_dir = _folder_of(manifest)
     if model_dir is None:
         return manifest_profile(manifest)
-    return reference_profile(model_dir, list_picture_codecs(scenario))
+    return measure_reference(model_dir, scenario)
 
 
 def _in_use(site: Path) -> tuple[Manifest, Bundle]:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from typing import Protocol
 
 import msgspec
 
@@ -39,6 +40,27 @@ START_PAUSE_S = 2.0
 Job = LoadRelease | KeepRelease
 
 
+class Configurator(Protocol):
+    """Makes a node's configuration from the description in a release."""
+
+    number: int
+    """Of the release from which the node has its configuration; 0 if it has the defaults."""
+
+    def fits(self, description: str) -> bool:
+        """Whether the node has the configuration that this description gives it.  Raises DrlctlError if it could not start with that."""
+
+    def restart(self) -> None:
+        """Finish the accepted requests, and start the process again."""
+
+
+class OtherConfiguration(Exception):
+    """The node must be made anew, with the configuration from its first release."""
+
+    def __init__(self, release: Release) -> None:
+        super().__init__(release.number)
+        self.release = release
+
+
 class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     """Performs instructions about releases. It adds the engines of new versions to the provision.
 
@@ -46,7 +68,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     """
 
     def __init__(
-        self, config: NodeConfig, context: Context, provision: Provision, policies: PolicyStore | None, wake: Callable[[], None]
+        self,
+        config: NodeConfig,
+        context: Context,
+        provision: Provision,
+        policies: PolicyStore | None,
+        wake: Callable[[], None],
+        configurator: Configurator | None = None,
     ) -> None:
         super().__init__("releases", self._perform_job, wake)
         self._config = config
@@ -54,6 +82,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._provision = provision
         self._store = provision.store
         self._policies = policies
+        self._configurator = configurator
         self._own_models = provision.models
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
@@ -80,10 +109,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """The release with which the node starts: the one that it used last, or else the controller's.
 
         A node with models of its own needs none. Any other waits, for as long as it takes, and tells log and controller why.
+        Raises OtherConfiguration.
         """
         if not self._config.controller:
             return None
-        if (ref := self._kept()) is not None:
+        configured = self._configurator.number if self._configurator is not None else 0
+        if (ref := self._kept()) is not None and configured in (0, ref.number):
             if not (loaded := self._attempt(ref, None)).error:
                 self._keep(ref)
                 return loaded
@@ -123,6 +154,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, KeepRelease):
             self._keep(job.ref)
+            if job.restarts and self._configurator is not None:
+                if self._kept() != job.ref:
+                    return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)
+                self._configurator.restart()
             return None
         try:
             with StoppableSession(self._context, self._config.controller, self._cancelled) as session:
@@ -141,6 +176,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 if not self._store.evict_all():
                     raise
                 return self._load(ref, session)
+        except OtherConfiguration:
+            raise
         except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
             return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
 
@@ -150,6 +187,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         keys = self._config.signers_dir
         if keys is not None and not is_signed_by(data, Keyring(keys).signers()):
             raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
+        needs_restart = self._configurator is not None and not self._configurator.fits(release.description)
+        if needs_restart and not self._hashes:  # the node is still starting
+            raise OtherConfiguration(release)
         models = self._models_of(release)
         hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)
@@ -162,7 +202,14 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._hashes[ref] = hashes
         ring = self._context.keyring
         moved_to = release.moved_to(self._config.name, ring.own.public) if ring is not None else None
-        return ReleaseLoaded(ref=ref, models=tuple(copied for copied, _ in prepared), policies=policies, moved_to=moved_to, at_s=0.0)
+        return ReleaseLoaded(
+            ref=ref,
+            models=tuple(copied for copied, _ in prepared),
+            policies=policies,
+            moved_to=moved_to,
+            needs_restart=needs_restart,
+            at_s=0.0,
+        )
 
     def _load_policies(
         self, release: Release, manifests: Sequence[Manifest], max_drift: float, session: Session | None

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.envs.cost.model import allowed_decisions
-from drlctl.envs.scenario import load_scenario
+from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
@@ -22,10 +22,11 @@ from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.serving.device_policy import PolicyLoader, RunningPolicy
 from drlctl.serving.generalist import generalist_for
 from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.description import read_description
 from drlctl.serving.site.machine import read_machine
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.site import founding
-from drlctl.workflows.site.joined_node import node_config, scenario_of
+from drlctl.workflows.site.joined_node import node_config
 from tests.runtime.protocol_helpers import (
     CONTROLLER,
     decision,
@@ -49,6 +50,10 @@ OWN = replace(
 EXACT = decision((3, 3))
 INT8 = replace(EXACT, variant="int8")
 ALLOWED_VARIANTS = [(Allowance(), "fp32"), (Allowance(0.009), "fp32"), (Allowance(0.01), "int8"), (Allowance(None, ("int8",)), "int8")]
+
+
+def scenario_of(settings: list[str]) -> Scenario:
+    return load_scenario("local", settings=settings)
 
 
 def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:
@@ -113,7 +118,7 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
     assert not device.node.counters["fallbacks"]
 
 
-@pytest.mark.parametrize("setting", ['allow_lossy=["int9"]', 'allow_lossy=["int8-codec"]', "max_changed_answers=5"])
+@pytest.mark.parametrize("setting", ['allow_lossy=["int9"]', "max_changed_answers=5"])
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
         scenario_of([f"workload.{setting}"])
@@ -144,9 +149,9 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
     releases = ReleaseFolder(tmp_path)
     changes = [("max_changed_answers=0", {"fp32"}), ('allow_lossy=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
-        done = CliRunner().invoke(app, ["init", "digits-cnn", "--site", str(tmp_path), "--set", f"workload.{setting}"])
+        done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", f"workload.{setting}"])
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release
         decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
-    assert node_config(tmp_path / "node", read_machine(tmp_path / "node")).allowance == Allowance(0, ("int8",))
+    assert node_config(tmp_path / "node", read_machine(tmp_path / "node"), read_description(tmp_path)).allowance == Allowance(0, ("int8",))

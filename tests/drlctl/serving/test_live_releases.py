@@ -36,9 +36,10 @@ from drlctl.serving.device_policy import PolicyLoader
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.node_metrics import NodeHealth
-from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, publish, publish_move
+from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
 from drlctl.system.client import Client
 from drlctl.workflows.generalist import generalist_bundle
+from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import RolloutEnd, end_of
 from drlctl.workflows.site import moving
 from tests.drlctl.conftest import RunHere
@@ -233,7 +234,9 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
         return [(move.source, move.target) for move in release.moves]
 
     def order_move(source: str, target: str) -> tuple[Release, Order]:
-        return publish_move(site, ReleasedMove(source=source, source_key="key", target=target, target_address=f"tcp://{target}:1"))
+        return publish(
+            site, way="direct", move=ReleasedMove(source=source, source_key="key", target=target, target_address=f"tcp://{target}:1")
+        )
 
     assert carried_out(*order_move("hall", "yard")) == [("hall", "yard")]
     waiting = publish(site, [versions[1].folder], [ModelPolicy(versions[1].bundle)])
@@ -249,7 +252,7 @@ def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site:
     old, new = versions
     folder = ReleaseFolder(site)
     with pytest.raises(InvalidBundle, match=f"got version {new.version}"):
-        publish(site, [new.folder], [])
+        publish(site, [new.folder], [ModelPolicy(old.bundle)])
     for _ in range(NUM_KEPT + 1):
         publish(site, [new.folder], [ModelPolicy(new.bundle)])
     assert folder.numbers() == list(range(3, NUM_KEPT + 3))

@@ -100,7 +100,7 @@ def test_a_receiver_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture
 
 @pytest.mark.parametrize("url", ["collector:4318", "grpc://collector", "http://", "http://collector:port", "http://["])
 def test_invalid_urls_are_refused(url: str) -> None:
-    with pytest.raises(InvalidConfig, match="--traces"):
+    with pytest.raises(InvalidConfig, match="traces_url"):
         endpoint_of(url)
 
 

@@ -14,7 +14,6 @@ from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import Holder, Keyring, allow, read_allowed, revoke
 from drlctl.runtime.messages import (
-    TIERS,
     JoinQuery,
     Membership,
     MembershipQuery,
@@ -26,7 +25,7 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
-from drlctl.serving.site.members import DIRECT_ROUTE, REMEMBERED_S, changing_members, read_members
+from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
 from drlctl.serving.site.registry import REMOVED, Registry
 from drlctl.serving.site.tokens import Token, decode_token, encode_token, to_sign
 from drlctl.workflows.site.founding import edge_address, new_token, prepare_node, prepare_site
@@ -160,19 +159,17 @@ def test_each_machine_gets_only_its_peers_and_the_keys_allowed_by_hand(site: Sit
     assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",), "e2": ("edge",)}
     assert told["c"] == {"ada": ("client",), "e1": ("peer",), "e2": ("peer",)}
     assert site.registry.changes() == []
-    prepare_site(site.folder, settings=[DIRECT_ROUTE])
-    direct = {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
+    direct = told | {peer.decode(): peers(membership) for peer, membership in site.registry.changes(has_direct_route=True)}
     assert (direct["d1"], direct["e1"]) == (told["d1"] | {"c": ("edge",)}, told["e1"])
     assert direct["c"] == told["c"] | {"d1": ("peer",), "d2": ("peer",)}
 
 
-@pytest.mark.parametrize(("settings", "of_device"), [([], ["box"]), ([DIRECT_ROUTE], ["box", "big"])])
-def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, settings: list[str], of_device: list[str]) -> None:
-    prepare_site(site.folder, settings=settings)
+@pytest.mark.parametrize(("is_direct", "of_device"), [(False, ["box"]), (True, ["box", "big"])])
+def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, is_direct: bool, of_device: list[str]) -> None:
     tiers: dict[str, Tier] = {"box": "edge", "big": "cloud", "pi": "device"}
     for name, tier in tiers.items():
         site.start(name, tier, place=Place(port=7000))
-    site.registry.changes()
+    site.registry.changes(has_direct_route=is_direct)
     names = {key.public: name for name, key in site.keys.items()}
     above = {name: [names[server.key] for server in site.start(name, tier).above] for name, tier in tiers.items()}
     assert above == {"pi": of_device, "box": ["big"], "big": []}
@@ -224,75 +221,17 @@ def test_a_damaged_file_changes_nothing(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_the_first_node_is_a_member_with_the_settings_of_the_site(site: Site) -> None:
-    prepare_site(site.folder, settings=["topology.edge.cores=3", "workload.max_similarity=0.5"])
+def test_the_first_node_is_a_member_that_keeps_its_options(site: Site) -> None:
     prepare_node(site.folder, "box", "edge", NodeOptions(listen="tcp://0.0.0.0:7100"))
     prepare_site(site.folder)
     machine = prepare_node(site.folder, "other", None, NodeOptions())
     assert machine is not None
     config = node_config(site.folder / "node", machine)
     assert (config.name, config.tier, config.listen) == ("box", "edge", "tcp://0.0.0.0:7100")
-    assert (config.topology.edge.cores, config.max_similarity) == (3, 0.5)
     assert read_members(site.folder).hosts == ("hub",)
     with changing_members(site.folder) as members:
         members.remove("box")
     assert prepare_node(site.folder, "box", "edge", NodeOptions()) is None
-
-
-PRIVATE = "workload.max_similarity=0"
-
-
-def test_a_device_keeps_its_privacy_limit_when_another_setting_changes(site: Site) -> None:
-    prepare_site(site.folder, settings=[PRIVATE])
-    prepare_site(site.folder, settings=["topology.edge.cores=2"])
-    prepare_site(site.folder)
-    machine = prepare_node(site.folder, "pi", "device", NodeOptions())
-    assert machine is not None
-    config = node_config(site.folder / "node", machine)
-    assert (config.topology.edge.cores, config.max_similarity) == (2, 0)
-
-
-@pytest.mark.parametrize(
-    ("changes", "kept"),
-    [
-        (["edge.cores=2", "edge.cores=3"], [1]),
-        (["edge.cores=2", "cloud.cores=3", "edge.cores="], [1]),
-        (["edge.cores=2", "cloud.cores=3", "edge="], [1]),
-        (["cloud_uplink.emulated=false", "cloud_uplink.emulated="], []),
-        (["edge.batching={max_batch=2}", "edge.batching={max_hold_s=0.1}"], [0, 1]),
-    ],
-)
-def test_a_change_replaces_or_resets_only_its_own_key(site: Site, changes: list[str], kept: list[int]) -> None:
-    changes = [f"topology.{change}" for change in changes]
-    for change in [PRIVATE, *changes]:
-        prepare_site(site.folder, settings=[change])
-    assert read_members(site.folder).settings == (PRIVATE, *(changes[index] for index in kept))
-
-
-@pytest.mark.parametrize("wrong", ["", "=", "workload.max_sim=", "workload.max_similarity", "topology.edge.cores=-1"])
-def test_a_refused_change_leaves_all_settings(site: Site, wrong: str) -> None:
-    prepare_site(site.folder, settings=[PRIVATE])
-    with pytest.raises(InvalidConfig):
-        prepare_site(site.folder, settings=["workload.max_similarity=1", wrong])
-    assert read_members(site.folder).settings == (PRIVATE,)
-
-
-@pytest.mark.parametrize(
-    "setting", ["model=evil:factory", "topology.uplink.rate.path=/etc/passwd", "topology.edge.colour=1", "fit.data.private=false"]
-)
-def test_a_controller_cannot_make_a_machine_name_files_or_networks(tmp_path: Path, setting: str) -> None:
-    membership = Membership(name="pi", tier="device", settings=(setting,))
-    with pytest.raises(InvalidConfig):
-        node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
-
-
-@pytest.mark.parametrize(("changed", "restarted"), [("device", ["device"]), ("edge", ["device", "edge"]), ("cloud", list(TIERS))])
-def test_a_setting_changes_no_node_above_its_tier(tmp_path: Path, changed: Tier, restarted: list[Tier]) -> None:
-    def config(tier: Tier, *settings: str) -> object:
-        membership = Membership(name="one", tier=tier, settings=settings)
-        return node_config(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
-
-    assert [tier for tier in TIERS if config(tier, f"topology.{changed}.cores=3") != config(tier)] == restarted
 
 
 def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) -> None:

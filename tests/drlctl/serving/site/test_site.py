@@ -17,7 +17,6 @@ from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, port_of
 from drlctl.serving.site.machine import join, own_key
-from drlctl.serving.site.members import DIRECT_ROUTE
 from drlctl.serving.site.tokens import Token
 from drlctl.system.client import Client
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
@@ -130,7 +129,16 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
 def test_a_device_of_a_site_takes_the_direct_route_to_the_cloud(tmp_path: Path) -> None:
     edge, cloud, device = (tmp_path / name for name in ("edge", "cloud", "device"))
     address = free_address()
-    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0", "--set", DIRECT_ROUTE)
+    own = (
+        "--listen",
+        free_address(),
+        "--node-listen",
+        free_address(),
+        "--http",
+        "127.0.0.1:0",
+        "--set",
+        "topology.cloud_uplink.emulated=false",
+    )
     with contextlib.ExitStack() as stack:
         init = stack.enter_context(running(edge, "init", "digits-cnn", "--name", "box", *own))
         assert init.stdout is not None

@@ -1,0 +1,194 @@
+"""The one way to make a release.  It keeps all that the owner does not change: models, policies, description and moves."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from msgspec.structs import asdict, replace
+
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
+from drlctl.runtime.errors import InvalidConfig, InvalidRelease, unknown_name
+from drlctl.serving.generalist import follow_description, follow_prices, make_general_policy, measure_reference
+from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.description import (
+    apply_settings,
+    check_change,
+    format_description,
+    list_changes,
+    list_values,
+    name_models,
+    parse_description,
+    read_description,
+    select_keys,
+)
+from drlctl.serving.site.releases import Order, ReleaseFolder, Way, site_key
+
+log = logging.getLogger(__name__)
+
+POLICY_KEYS = (
+    "objective.*",
+    "workload.*",
+    "techniques.*",
+    "*_factors*",
+    "topology.compute_power*",
+    "topology.radio*",
+    "topology.telemetry_period_s",
+    "topology.*.down_rate*",
+)
+"""Patterns of the keys from which policies are made."""
+BINDING_KEYS = ("objective.*", "workload.*", "techniques.*", "topology.*", "site.*", "fit.*")
+"""Patterns of the keys that have no trial.  They say what the owner demands, whatever it costs, or hold for all requests of a node."""
+HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
+
+
+def publish(
+    site: Path,
+    model_dirs: Sequence[Path] = (),
+    policies: Sequence[ModelPolicy] = (),
+    way: Way = "trial",
+    removed: Sequence[str] = (),
+    *,
+    description: Scenario | None = None,
+    settings: Sequence[str] = (),
+    choosers: Mapping[str, str] | None = None,
+    move: ReleasedMove | None = None,
+    tell: Callable[[str], None] = log.info,
+    is_signed: bool = True,
+) -> tuple[Release, Order]:
+    """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
+
+    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
+    `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
+    and description.  `choosers` gives models a rule, class or agent by name; "" is the generalist.  `tell` gets lines for the owner.
+    Without `is_signed`, only a controller and nodes without keys take the release.
+
+    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
+    """
+    key = site_key(site) if is_signed else None
+    folder = ReleaseFolder(site)
+    with folder.writing():
+        base = _find_base(folder, tell, may_replace=move is None)
+        before = read_description(site)
+        text = change_description(before, description, settings)
+        way = _choose_way(folder, text, way, has_more=bool(model_dirs or policies or choosers))
+        if description is None:
+            text = _adopt_training(text, policies)
+        models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
+        if before and description is not None:
+            _check_models(description, [one.model for one in models])
+        draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
+        chosen = _choose_policies(folder, base, draft, policies, choosers or {}, tell)
+        release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
+        if before:
+            for line in list_changes(before, release.description).values():
+                tell(line)
+        return release, folder.order(release.number, way)
+
+
+def change_description(before: str, description: Scenario | None, settings: Sequence[str]) -> str:
+    """The text of a description after the owner's change.  `before` is empty for a new site.  Raises InvalidConfig."""
+    if any(setting.strip().startswith(("model", "other_models")) for setting in settings):
+        raise InvalidConfig(f"--set cannot change a site's models; {HOW_TO_CHANGE_MODELS}")
+    given = before if description is None else format_description(description)
+    after = apply_settings(given, settings)
+    check_change(before or given, after)
+    return after
+
+
+def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
+    """The release that the next one changes: the one that was ordered last, unless it has yet to pass a trial."""
+    present = folder.present()
+    if not present:
+        return Release(number=1, models=(), policies={})
+    coming, way = folder.coming()
+    if coming in (0, present):
+        return folder.read(present).release
+    if way != "trial":
+        return folder.read(coming).release
+    if not may_replace:
+        raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
+    tell(f"this ends the trial of release {coming}: release its models and policies again if you want them")
+    return folder.read(present).release
+
+
+def _choose_way(folder: ReleaseFolder, description: str, way: Way, *, has_more: bool) -> Way:
+    """No trial may withdraw a binding key.  `has_more`: whether the release also has models or policies that should have a trial."""
+    in_use = folder.state().view.present
+    if way != "trial" or not in_use:
+        return way
+    keys = select_keys(list_changes(folder.read(in_use).release.description, description), BINDING_KEYS)
+    if not keys:
+        return way
+    if has_more:
+        raise InvalidRelease(f"a change of {keys[0]} has no trial; release the rest when that change is in use, or give --no-trial")
+    return "direct"
+
+
+def _adopt_training(description: str, policies: Sequence[ModelPolicy]) -> str:
+    """The description with the weights that these policies were trained for, except for those that the owner has set."""
+    weights = {f"objective.{name}": value for policy in policies for name, value in asdict(policy.cost_model.objective).items()}
+    given = list_values(description)
+    return apply_settings(description, [f"{key}={value}" for key, value in weights.items() if key not in given])
+
+
+def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel], removed: Sequence[str]) -> tuple[ReleasedModel, ...]:
+    if len({one.model for one in added}) < len(added):
+        raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
+    models = {one.model: one for one in kept}
+    for name in removed:
+        if models.pop(name, None) is None:
+            raise InvalidRelease(unknown_name("model of the site", name, list(models)))
+    models |= {one.model: one for one in added}
+    if not models:
+        raise InvalidRelease("a release needs a model, and this one would have none")
+    return tuple(models.values())
+
+
+def _check_models(description: Scenario, models: Sequence[str]) -> None:
+    """A file that is older than a model's release must not remove that model.  A file may also name no model."""
+    if set(description.models) not in (set(models), {parse_description("").model}):
+        raise InvalidConfig(
+            f"the scenario has the models {', '.join(description.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
+        )
+
+
+def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:
+    """A move ends an earlier move of either edge."""
+    if move is None:
+        return base.moves
+    return (*(one for one in base.moves if one.source not in (move.source, move.target)), move)
+
+
+def _choose_policies(
+    folder: ReleaseFolder,
+    base: Release,
+    draft: Release,
+    policies: Sequence[ModelPolicy],
+    choosers: Mapping[str, str],
+    tell: Callable[[str], None],
+) -> dict[str, ModelPolicy]:
+    """A policy for each model of the draft, which keeps to the draft's description."""
+    given = {policy.cost_model.model: policy for policy in policies}
+    if unknown := {*given, *choosers} - draft.versions.keys():
+        raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
+    scenario = parse_description(draft.description)
+    is_outdated = select_keys(list_changes(base.description, draft.description), POLICY_KEYS)
+    chosen = {}
+    for model in draft.models:
+        name = model.model
+        manifest = folder.manifest(model)
+        scenario.workload.allowance.check(manifest)
+        if name in given:
+            policy = follow_prices(given[name], scenario, tell)
+        elif name in choosers or name not in base.policies:
+            policy = make_general_policy(measure_reference(folder.model_dir(model), scenario), scenario, choosers.get(name, ""))
+        else:
+            policy = folder.policy(base, name)
+            if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
+                policy = follow_description(policy, measure_reference(folder.model_dir(model), scenario), scenario, tell)
+        policy.bundle.check_built(manifest)
+        chosen[name] = policy
+    return chosen
