@@ -169,7 +169,7 @@ def _again(scenario: Scenario, profile: Profile) -> str:
     if profile.table:
         return f"{profile.table} does not have it, and `drlctl profile` can measure only a model with a network"
     if profile.of_running_nodes:
-        return f"measure again with `drlctl profile {scenario.name}.toml` and an --address for each node"
+        return "measure again with `drlctl profile --site`"
     file = scenario.name if scenario.name in shipped_scenarios() else f"{scenario.name}.toml"
     return f"measure a new one with `drlctl profile {file} --model {profile.model}`"
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption, ModelOption, ScenarioArgument, SetOption, WideOption
+from drlctl.commands.options import JsonOption, ModelOption, ScenarioArgument, SetOption, WideOption
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
@@ -20,16 +20,7 @@ def command(
     scenario: ScenarioArgument = "congested",
     settings: SetOption = None,
     model: ModelOption = "",
-    address: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Address of a running node, as it prints it; one each for device, edge and cloud [default: start nodes on this host]."
-        ),
-    ] = None,
-    insecure: InsecureOption = False,
-    out: Annotated[
-        Path | None, typer.Option(help="File of the profile [default: profiles/MODEL.json; with --address SCENARIO-real.json].")
-    ] = None,
+    out: Annotated[Path | None, typer.Option(help="File of the profile [default: profiles/MODEL.json].")] = None,
     privacy: Annotated[
         bool, typer.Option("--privacy", help="Also measure how well an attacker reconstructs the input at every cut; takes minutes.")
     ] = False,
@@ -50,27 +41,17 @@ def command(
     calibrated on live requests.  Other scenarios can use the profile too.  The scenario gives the speeds of emulated tiers, the links,
     the codecs, and the training job, if any, to whose convergence a model is fitted.
 
-    With --address, it measures your running nodes and their links, and writes a scenario for `drlctl train` beside the profile.  The key
-    of this host needs the role trainer on all nodes, and client on the device (docs/how-to/calibrate.md).
-
     With --from, nothing is measured and no hardware is needed.  The model can then be simulated but not run.
     """
-    if address and (table is not None or privacy):
-        raise typer.BadParameter("--from and --privacy measure nothing on running nodes; run them on their own", param_hint="--address")
     if table is not None:
         _from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
 
     chosen = load_scenario(scenario, settings=settings)
-    if address:
-        _of_running_nodes(
-            chosen.of_model(model or chosen.model), Path(scenario), address, out, insecure=insecure, wide=wide, as_json=as_json
-        )
-        return
     if chosen.profile and out is None:
         raise typer.BadParameter(
-            f"{scenario} names the profile of its machines; give their addresses to measure it again", param_hint="--address"
+            f"{scenario} names the profile of its machines; give a file for the profile of this host", param_hint="--out"
         )
     _on_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
 
@@ -126,55 +107,9 @@ def _print_variants(profile: Profile, wide: bool) -> None:
     rows = []
     for name, variant in profile.variants.items():
         times = [f"{1e3 * variant.whole_s(tier):.1f}" for tier in variant.stage_s]
-        memory = (f"{variant.size_bytes / 1e6:.2f}", f"{variant.loaded_bytes / 1e6:.1f}")
-        rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", *memory))
-    header = ("variant", "device ms", "edge ms", "cloud ms", "accuracy", "MB on disk", "MB loaded")
+        rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", f"{variant.size_bytes / 1e6:.2f}"))
+    header = ("variant", "device ms", "edge ms", "cloud ms", "accuracy", "MB on disk")
     print_table(header, rows, wide=wide)
-
-
-def _of_running_nodes(
-    given: Scenario, source: Path, addresses: list[str], out: Path | None, *, insecure: bool, wide: bool, as_json: bool
-) -> None:
-    """Write and print the profile of running nodes, and write their scenario."""
-    from drlctl.agents.learned.hardware import hardware_of
-    from drlctl.envs.live.remote import find_nodes
-    from drlctl.envs.simulation.calibration import DISTURBED_FRACTION
-    from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.workflows.profiles.remote_profiling import profile_remote, save_scenario, scenario_for_nodes
-
-    scenario, path = scenario_for_nodes(given, source, out)
-    nodes = find_nodes(addresses, scenario, insecure=insecure)
-    note(*nodes.notices)
-    if (given.background, given.job, given.num_devices) != (scenario.background, None, 1):
-        note(f"background load, further devices and training jobs of {given.name!r} are left out")
-    with ProgressLine() as progress:
-        profile, residuals, agreement = profile_remote(scenario, nodes, progress)
-    save_profile(profile, Path(scenario.profile))
-    if not path.exists():
-        save_scenario(scenario, path)
-    note(f"profile: {scenario.profile}", f"scenario: {path}", *profile.steal_notice(), *profile.provider_notice())
-    if any(abs(one.error_fraction) > DISTURBED_FRACTION for one in agreement):
-        note(f"the simulator is off by more than {DISTURBED_FRACTION:.0%} for some decisions; measure again at a quieter time")
-    if as_json:
-        print_json({"profile": profile, "residuals": residuals, "agreement": agreement, "scenario": str(path)})
-        return
-    _print_variants(profile, wide)
-    for name, link in hardware_of(scenario, profile).links.items():
-        print_text(f"{name}: {link.describe()}")
-    print_text()
-    print_text("median latency of requests that the simulator was not fitted to:")
-    rows = tuple(
-        (
-            one.decision.label(),
-            str(one.num_requests),
-            f"{one.live_s * 1e3:.1f}",
-            f"{one.simulated_s * 1e3:.1f}",
-            f"{one.error_fraction:+.0%}",
-        )
-        for one in agreement
-    )
-    print_table(("decision", "requests", "live ms", "simulated ms", "error"), rows, wide=wide)
-    print_text(f"next: drlctl train {path}")
 
 
 def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:

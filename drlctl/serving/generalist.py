@@ -6,6 +6,7 @@ The bundle has the reference times of the model.  Each device fits them to the s
 from __future__ import annotations
 
 import hashlib
+import itertools
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -41,7 +42,9 @@ def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
     codecs = scenario.techniques.picture_codecs
     if codecs == NO_TECHNIQUES.picture_codecs:
         codecs = PICTURE_CODECS
-    return reference_profile(model_dir, sorted({*codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)}))
+    return reference_profile(
+        model_dir, sorted({*codecs, *scenario.techniques.codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)})
+    )
 
 
 def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
@@ -131,5 +134,9 @@ def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
     full = profile.variants[profile.full_variant]
     wants_exits = scenario.techniques.early_exit or profile.models
-    techniques = Techniques(picture_codecs=tuple(full.codecs), early_exit=bool(wants_exits and full.exit_taken))
+    techniques = Techniques(
+        codecs=("identity", *itertools.filterfalse(is_for_pictures, full.codecs)),
+        picture_codecs=tuple(filter(is_for_pictures, full.codecs)),
+        early_exit=bool(wants_exits and full.exit_taken),
+    )
     return replace(scenario.of_model(profile.model), techniques=techniques, job=None)

@@ -15,10 +15,9 @@ from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel
-from drlctl.runtime.messages import TIERS, Decision, FitJob, StatusReport, Tier
+from drlctl.runtime.messages import TIERS, Decision, FitJob, StartEpisode, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.requests import RequestSender
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.topology import LinkConfig, without_emulation
 from drlctl.runtime.transport.session import Session
@@ -98,14 +97,13 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
         notices = [_describe(reports[tier], profile) for tier in TIERS if tier in reports]
         with Session(context, found["device"]) as device:
             in_cloud = Decision(model=manifest.model, variant=variant, cuts=(0, 0), exit=0)
-            RequestSender(device, load_sample(model_dir, "test")).send(in_cloud)
+            device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
+            device.infer_tensors(manifest.model, load_sample(model_dir, "test").sent(0), 60.0, in_cloud, fresh=True)
             notices += _distance_notice(device, scenario.topology.decision_budget_s)
         for tier in needed:
             with Session(context, found[tier]) as session:
                 if session.status().counters.get("requests") == reports[tier].counters.get("requests"):
                     raise InvalidInput(f"requests of the device do not reach the {tier} at {found[tier]}; give the one that it uses")
-                if profile is None:
-                    session.measure(manifest.model, variant, 0, 1, None, repeats=1)
     return RemoteNodes(addresses=found, insecure=insecure, notices=tuple(notices))
 
 

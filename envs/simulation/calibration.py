@@ -1,4 +1,4 @@
-"""Calibration of the simulators: the runtime's overheads, fitted to requests on the live system.
+"""Calibration of the simulators: the speeds of real machines and the runtime's overheads, fitted to requests on the live system.
 
 The load is so light that requests hardly ever wait.  Then the difference between live and simulated latency is the overhead of
 processes, sockets and scheduling, which is about constant for each link.
@@ -9,9 +9,14 @@ from __future__ import annotations
 import itertools
 import statistics
 import time
+from collections import defaultdict
+from collections.abc import Sequence
 
 import msgspec
 
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.envs.cost.model import build_cost_model, valid_decisions
+from drlctl.envs.cost.speeds import TierSpeed, profile_at_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
@@ -19,12 +24,14 @@ from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.energy.meter import HostEnergy
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.steal import LONG_S, StealMeter, is_disturbed
-from drlctl.runtime.messages import Decision, Outcome
+from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome
+from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, limit_slowdown
 from drlctl.runtime.profiling.profile import Overheads, Profile
+from drlctl.runtime.protocol.reports.feedback import ended_of
 
 NUM_REQUESTS = 72
-MIN_REQUESTS = 24
-"""At least 8 for each of the three decisions."""
+FEWEST_SAMPLES = 6
+"""Requests from which a figure is fitted."""
 RATE_PER_S = 8.0
 USUAL_S = 0.1
 """Time of a request on the device up to which the load above is light."""
@@ -64,29 +71,21 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
-class Agreement(msgspec.Struct, frozen=True, kw_only=True):
-    """Median latency of the requests with one decision, live and in the calibrated simulator."""
-
-    decision: Decision
-    num_requests: int
-    live_s: float
-    simulated_s: float
-
-    @property
-    def error_fraction(self) -> float:
-        """Positive if the simulator is too slow."""
-        return self.simulated_s / self.live_s - 1
-
-
 def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """The scenario with a light load, and without caches, tenants, privacy limit, background load and training job.
 
-    If the model takes longer than `USUAL_S` on the device, or any step on running nodes, there are fewer requests, at a lower rate.
+    If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
     """
-    pace = 1.0 if profile is None else max(USUAL_S, _device_only_s(profile), _slowest_step_s(profile)) / USUAL_S
+    pace = 1.0
+    fewest = 0
+    if profile is not None:
+        decisions = calibration_decisions(profile)
+        info = profile.variants[decisions[0].variant]
+        pace = max(1.0, (info.compute_s("device", 0, profile.end(decisions[0])) + info.head_s["device"][decisions[0].exit]) / USUAL_S)
+        fewest = (FEWEST_SAMPLES + 2) * len(decisions)
     workload = msgspec.structs.replace(
         scenario.workload,
-        num_requests=max(MIN_REQUESTS, round(NUM_REQUESTS / pace)),
+        num_requests=max(fewest, round(NUM_REQUESTS / pace)),
         rate_per_s=RATE_PER_S / pace,
         burst_rate_per_s=RATE_PER_S / pace,
         deadline_s=DEADLINE_S * pace,
@@ -97,24 +96,11 @@ def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> 
 
 
 def calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
-    """Device-only, edge-only and cloud-only with the fastest variant."""
-    variant = min(profile.variants, key=lambda name: sum(profile.variants[name].stage_s["device"]))
-    return profile.on_each_tier(variant)
-
-
-def _slowest_step_s(profile: Profile) -> float:
-    """Most seconds that the full model takes on a running node, or its input on a link; 0 for other nodes."""
-    if not profile.of_running_nodes:
-        return 0.0
-    sending_s = profile.input_bytes / min(profile.uplink.rate_bytes_per_s, profile.wan.rate_bytes_per_s)
-    return max(sending_s, *(machine.full_model_s for machine in profile.machines.values()))
-
-
-def _device_only_s(profile: Profile) -> float:
-    """Seconds that the first of `calibration_decisions` computes."""
-    decision = calibration_decisions(profile)[0]
-    info = profile.variants[decision.variant]
-    return info.compute_s("device", 0, profile.end(decision)) + info.head_s["device"][decision.exit]
+    """Device-only, edge-only and cloud-only with each variant, the slowest first.  Emulated tiers need only the fastest variant."""
+    variants = sorted(profile.variants, key=lambda name: -profile.variants[name].whole_s("device"))
+    if all(machine.emulated for machine in profile.machines.values()):
+        variants = variants[-1:]
+    return tuple(decision for variant in variants for decision in profile.on_each_tier(variant))
 
 
 def max_attempts(scenario: Scenario) -> int:
@@ -123,7 +109,7 @@ def max_attempts(scenario: Scenario) -> int:
 
 
 def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
-    """Fit the overheads to NUM_REQUESTS requests on `live`, a system of `calibration_scenario(scenario, profile)`.
+    """Fit speeds and overheads to NUM_REQUESTS requests on `live`, a system of `calibration_scenario(scenario, profile)`.
 
     The measurement is repeated, at most `max_attempts` times in all, if the overheads exceed the scenario's deadline, or if the steal time
     or the residuals are too large and it took less than `LONG_S`.  The smallest overheads count, because a busy host only increases them.
@@ -148,36 +134,6 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
     return calibrated, fit
 
 
-def check_calibration(profile: Profile, scenario: Scenario, live: System) -> list[Agreement]:
-    """Compare the simulator with requests that it was not fitted to.  `live` as for `calibrate`.
-
-    They run the full model on each tier, cut between device and edge if that can meet the deadline, and with a codec for the input.
-    """
-    variant = profile.full_variant
-    end = profile.num_stages
-    seed = CALIBRATION_SEED + 1
-    info = profile.variants[variant]
-    decisions = list(profile.on_each_tier(variant))
-    cut = profile.narrowest_cut(variant)
-    if cut and info.cut_bytes[cut] / profile.uplink.rate_bytes_per_s < scenario.workload.deadline_s:
-        decisions.append(msgspec.structs.replace(decisions[1], cuts=(cut, end)))
-    if info.codecs:
-        decisions.append(msgspec.structs.replace(decisions[1], codec=min(info.codecs, key=lambda name: info.codecs[name].cut_bytes[0])))
-    measured = _measure(live, tuple(decisions), seed)
-    simulated = _simulate(profile, calibration_scenario(scenario, profile), measured, seed)
-    pairs = _answered_in_both(measured, simulated)
-    return [
-        Agreement(
-            decision=decision,
-            num_requests=len(own),
-            live_s=statistics.median(real.latency_s for real, _ in own),
-            simulated_s=statistics.median(modelled.latency_s for _, modelled in own),
-        )
-        for decision in decisions
-        if (own := [pair for pair in pairs if pair[0].decision == decision])
-    ]
-
-
 def _answered_in_both(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
     """The live and the simulated outcome of each request that has an answer in both."""
     pairs = [(outcome, simulated[request_id]) for request_id, outcome in live.items() if request_id in simulated]
@@ -190,12 +146,52 @@ def _total_s(overheads: Overheads) -> float:
 
 def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
     meter = StealMeter()
-    measured = _measure(live, calibration_decisions(profile))
+    measured, observations = _measure(live, calibration_decisions(profile))
     steal = meter.fraction()
     light_load = calibration_scenario(scenario, profile)
+    requests = [(seen, ended_of(seen.request_id, measured[seen.request_id])) for seen in observations]
+    profile = correct_speeds(profile, light_load, requests)
     without_overheads = msgspec.structs.replace(profile, overheads=Overheads())
     calibrated = msgspec.structs.replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
     return calibrated, msgspec.structs.replace(residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
+
+
+def correct_speeds(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
+    """The profile with the speeds that these requests have met.  Emulated tiers stay as they are, and so do fixed times.
+
+    A node reports only notable changes, and measures in a loop, where the weights stay in the processor's cache.
+    A variant with few requests gets the correction of all requests of its tier.
+    """
+    if profile.speeds is None:
+        return profile
+    comparer = RequestComparer(build_cost_model(profile, scenario, valid_decisions(profile, scenario.techniques)))
+    ratios = defaultdict(list)
+    for observation, ended in requests:
+        if ended.status == "ok" and ended.decision is not None:
+            for part, times in comparer.times(observation, ended).items():
+                for variant in ("", ended.decision.variant):
+                    ratios[part, variant].append(times.measured_s / times.expected_s)
+    speeds = {}
+    for tier, speed in zip(TIERS, profile.speeds, strict=True):
+        machine = profile.machines[tier]
+        if machine.emulated:
+            continue
+        usual = _average_ratios(ratios[tier, ""], 1.0)
+        slowdowns = {
+            name: speed.of(name) * _average_ratios(ratios[tier, name], usual) for name in (profile.full_variant, *profile.variants)
+        }
+        limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[:MAX_MEASURED_VARIANTS]
+        corrected = msgspec.structs.replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
+        speeds[tier] = TierSpeed(corrected, machine.cores.number)
+    return profile_at_speeds(profile, speeds)
+
+
+def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
+    """The mean without the lowest and the highest sixth.  Unlike the median, it counts pauses that hit every third request."""
+    if len(ratios) < FEWEST_SAMPLES:
+        return otherwise
+    left_out = len(ratios) // 6
+    return statistics.fmean(sorted(ratios)[left_out:-left_out])
 
 
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
@@ -228,17 +224,19 @@ def _hops(outcome: Outcome) -> int:
     return sum(sent > 0 for sent in outcome.link_bytes)
 
 
-def _measure(live: System, decisions: tuple[Decision, ...], seed: int = CALIBRATION_SEED) -> dict[int, Outcome]:
-    step = live.reset(seed)
+def _measure(live: System, decisions: tuple[Decision, ...]) -> tuple[dict[int, Outcome], list[Observation]]:
+    step = live.reset(CALIBRATION_SEED)
     outcomes = list(step.outcomes)
     turns = itertools.cycle(decisions)
+    observations = []
     while step.observation is not None:
+        observations.append(step.observation)
         step = live.execute(next(turns))
         outcomes.extend(step.outcomes)
-    return {outcome.request_id: outcome for outcome in outcomes}
+    return {outcome.request_id: outcome for outcome in outcomes}, observations
 
 
-def _simulate(profile: Profile, light_load: Scenario, measured: dict[int, Outcome], seed: int = CALIBRATION_SEED) -> dict[int, Outcome]:
+def _simulate(profile: Profile, light_load: Scenario, measured: dict[int, Outcome]) -> dict[int, Outcome]:
     system = EventSystem(light_load, profile, split="test")
     decisions = {request_id: outcome.decision for request_id, outcome in measured.items() if outcome.decision is not None}
-    return {outcome.request_id: outcome for outcome in system.replay(seed, decisions)}
+    return {outcome.request_id: outcome for outcome in system.replay(CALIBRATION_SEED, decisions)}

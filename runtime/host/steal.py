@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -15,8 +13,6 @@ LONG_S = 20.0
 LEAST_S = 0.5
 """Processor seconds below which no share is computed, because systems count in hundredths of seconds."""
 STATES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
-
-T = TypeVar("T")
 
 
 class StealMeter:
@@ -42,21 +38,3 @@ def stolen_fraction(before: Any, after: Any) -> float | None:
 def is_disturbed(steal: float | None) -> bool:
     """Whether the steal time is too high for a measurement. False if it is unknown."""
     return steal is not None and steal >= DISTURBING_STEAL
-
-
-def least_disturbed(measure: Callable[[], T], max_attempts: int, meter: Callable[[], StealMeter] = StealMeter) -> tuple[T, float | None]:
-    """Repeat a measurement while it is disturbed and takes less than `LONG_S`.
-
-    Returns the least disturbed result, and its share of steal time.
-
-    Raises the errors of `measure`.
-    """
-    attempts: list[tuple[T, float | None]] = []
-    while len(attempts) < max_attempts:
-        running = meter()
-        began_s = time.perf_counter()
-        answer = measure()
-        attempts.append((answer, running.fraction()))
-        if not is_disturbed(attempts[-1][1]) or time.perf_counter() - began_s > LONG_S:
-            break
-    return min(attempts, key=lambda attempt: attempt[1] or 0.0)

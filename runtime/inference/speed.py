@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Speed, Tier
-from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT
+from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT, limit_slowdown
 
 MEASURING_S, MOST_RUNS = 0.2, 10
 """A variant runs until one of the two is reached.  A quota of processor time shows only in runs longer than its period, usually 0.1 s."""
@@ -83,7 +83,7 @@ def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], 
     runs_s: list[float] = []
     while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not must_stop():
         runs_s.append(run_s())
-    return _bounded(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
+    return limit_slowdown(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
 
 
 def _compare_stages(engine: Engine, variant: str, must_stop: Callable[[], bool]) -> tuple[int, ...]:
@@ -104,10 +104,6 @@ def _compare_stages(engine: Engine, variant: str, must_stop: Callable[[], bool])
     weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.reference_s(variant, *stages[-1])]
     percents = 100 * slowdowns / np.average(slowdowns, weights=np.maximum(weights_s, 1e-9))
     return tuple(map(round, np.clip(percents, 1, MAX_STAGE_PERCENT)))
-
-
-def _bounded(slowdown: float) -> float:
-    return min(max(slowdown, 1 / MAX_SLOWDOWN), MAX_SLOWDOWN)
 
 
 class _Recent:
@@ -168,8 +164,10 @@ class SpeedEstimate:
         if factor is None and self._measured is None:
             return None
         speed = self._measured or Speed(((full_variant, 1.0),))
-        slowdowns = tuple((variant, _bounded(slowdown * (factor or 1.0))) for variant, slowdown in speed.slowdowns)
-        return replace(speed, slowdowns=slowdowns, decoding=_bounded(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0)))
+        slowdowns = tuple((variant, limit_slowdown(slowdown * (factor or 1.0))) for variant, slowdown in speed.slowdowns)
+        return replace(
+            speed, slowdowns=slowdowns, decoding=limit_slowdown(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0))
+        )
 
 
 def _difference(one: Speed, other: Speed) -> float:

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 CHECK_S = 0.25
 
 Role = Literal["client", "controller", "trainer", "peer", "edge", "operator", "invited"]
-"""`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs and measurements, and signs bundles.
+"""`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs, and signs bundles.
 `peer`: a node, which passes requests and training messages on, and fetches models.
 `edge`: a node to which a device may send its requests, and with which an edge may exchange models and cached answers.
 `operator`: moves services between edges.

@@ -65,8 +65,6 @@ from drlctl.runtime.messages.control import (
     EpisodeStarted,
     LatencyCounts,
     Leaving,
-    Measure,
-    Measured,
     Ping,
     Pong,
     ResumeEpisode,
@@ -171,8 +169,6 @@ Message = (
     | StartEpisode
     | ResumeEpisode
     | EpisodeStarted
-    | Measure
-    | Measured
     | StatusQuery
     | StatusReport
     | ControllerReport

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version, check_request_id
+from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
@@ -82,41 +82,6 @@ class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_d
     seed: int
     client: int = 0
     """As in StartEpisode."""
-
-
-MAX_REPEATS = 3000
-"""The answer has two durations for each repetition, and its header at most 64 kB."""
-
-
-class Measure(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Client to node: measure the time of stages [start, stop) of a variant, `repeats` times, queued like the work of requests.
-
-    With `exit`, whose last stage must be `stop`, the time includes the head of that exit.
-    """
-
-    request_id: int
-    model: str
-    variant: str
-    start: int
-    stop: int
-    exit: int | None
-    repeats: int
-    threaded: bool = False
-    """Whether to use the threads that the node has for a request that is alone."""
-
-    def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
-        if not 1 <= self.repeats <= MAX_REPEATS:
-            raise ValueError(f"Measure.repeats must be in 1..{MAX_REPEATS}, got {self.repeats}")
-
-
-class Measured(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Answer to Measure: seconds of each repetition on the emulated tier and on the host."""
-
-    request_id: int
-    tier_s: tuple[float, ...]
-    host_s: tuple[float, ...]
-    num_threads: int = 1
 
 
 class StatusQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -17,6 +17,11 @@ MAX_STAGE_PERCENT = 10_000
 StagePercents = Annotated[tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_STAGE_PERCENT)], ...], msgspec.Meta(max_length=256)]
 
 
+def limit_slowdown(slowdown: float) -> float:
+    """The nearest value that a Speed may have."""
+    return min(max(slowdown, 1 / MAX_SLOWDOWN), MAX_SLOWDOWN)
+
+
 class Speed(msgspec.Struct, frozen=True, array_like=True):
     """The speed of a node for one version of a model, for a request that is alone there.  The default is the reference."""
 

@@ -1,6 +1,6 @@
 """The state machine that every node has: its parts, and which of them handles an event.
 
-Requests pass through the pipeline (pipeline.py). Everything else is here: heartbeats, measurements, training and episodes.
+Requests pass through the pipeline (pipeline.py). Everything else is here: heartbeats, training and episodes.
 The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests and answers them.
 """
 
@@ -27,7 +27,6 @@ from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
 from drlctl.runtime.protocol.peers.contention import mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
-from drlctl.runtime.protocol.queue.measurements import Measurements
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
@@ -66,7 +65,6 @@ class NodeMachine:
         self.is_stopping = False
         self.cache = RequestCache(cache, models)
         self.scheduler = Scheduler(identity, peers)
-        self.measurements = Measurements(models, self.scheduler, downstream, identity)
         self.pipeline = Pipeline(identity, self.cache, self.scheduler, peers, self.counters)
         self.training = Participant(Ports(identity, peers, downstream, power), identity.slowdown, read_invitation)
         self.releases = Releases(release or HeldRelease(None, models.in_use), models.use)
@@ -93,9 +91,6 @@ class NodeMachine:
             case events.ComputedBatch():
                 self.scheduler.finished(event.rows[0].worker, event.at_s)
                 return [effect for row in event.rows for effect in self.pipeline.on_computed(row, event.at_s)]
-            case events.MeasuredRun():
-                self.scheduler.finished(event.worker, event.at_s)
-                return [*self.measurements.done(event)]
             case events.ReleaseLoaded():
                 copied = {one.manifest.model: self._host(one, event.at_s) for one in event.models}
                 return [*self.releases.on_loaded(event, copied or self.releases.present.models)]
@@ -135,8 +130,6 @@ class NodeMachine:
                 return self.start_episode(self.clients.find(event.peer, message.client), message, event.at_s)[0]
             case messages.ResumeEpisode():
                 return self.episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
-            case messages.Measure():
-                return self.measurements.ask(self.clients.asking(event.peer, 0, event.at_s), message, event.at_s)
             case _ if isinstance(message, TrainingMessage):
                 return self.training.on_message(event)
             case _ if isinstance(message, ServiceQuery):
@@ -330,7 +323,7 @@ class NodeMachine:
     # ------------------------------------------------------------ episodes, the end, and errors
 
     def start_episode(self, client: KnownClient, start: StartEpisode, at_s: float) -> tuple[list[Instruction], bool]:
-        """Drop the client's requests, measurements and cached answers, and start its episode here and on the other nodes.
+        """Drop the client's requests and cached answers, and start its episode here and on the other nodes.
 
         If no other client is present, the state that clients share is reset too. The second result tells whether it was.
         """
@@ -339,13 +332,11 @@ class NodeMachine:
             self.pipeline.remove(task)
         self.scheduler.drop_client(client.number)
         self.cache.forget(client.number)
-        out = self.measurements.refuse_waiting(client.number, "a new episode begins")
-        is_idle = not self.pipeline.tasks and not self.measurements.waiting
-        is_reset = is_idle and not start.is_guest and self.clients.is_alone(client, at_s)
+        is_reset = not self.pipeline.tasks and not start.is_guest and self.clients.is_alone(client, at_s)
         if is_reset:
             self.scheduler.reset()
             self.cache.forget()
-        return [*out, *self.episodes.begin(client, start, at_s), *self.episodes.answer()], is_reset
+        return [*self.episodes.begin(client, start, at_s), *self.episodes.answer()], is_reset
 
     def may_stop(self, at_s: float) -> bool:
         """Whether, after a Stop, all accepted requests have ended, and no node below may still send one."""

@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
-from drlctl.runtime.protocol.events import Computed, Inspected, Received, Run, RunBatch, RunMeasure
+from drlctl.runtime.protocol.events import Computed, Inspected, Received, Run, RunBatch
 from drlctl.runtime.protocol.identity import Identity, other_version_text
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer, Peers
@@ -125,9 +125,7 @@ class Pipeline:
                 break
         return out
 
-    def _started(self, job: Run | RunBatch | RunMeasure, at_s: float) -> None:
-        if isinstance(job, RunMeasure):
-            return
+    def _started(self, job: Run | RunBatch, at_s: float) -> None:
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         if len(rows) > 1:
             self.counters["batches"] += 1

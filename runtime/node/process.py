@@ -254,7 +254,7 @@ class NodeLoop:
                 self._delays.drop(client)
             case events.Run() | events.RunBatch() if self._worker.is_quick(instruction):
                 self._quick.append(instruction)
-            case events.Run() | events.RunBatch() | events.RunMeasure():
+            case events.Run() | events.RunBatch():
                 self._worker.submit(instruction)
             case events.Inspect() if self._inspector.is_quick(instruction):
                 self._handle(self._inspector.inspect(instruction))

@@ -1,23 +1,19 @@
-"""Measurement of codecs on a model's activations: bytes, time on each tier, and accuracy.
-
-Codecs are timed in this process. Their time on a tier is multiplied by the ratio between the model's stage times there
-(`VariantProfile.stage_s`) and the manifest's reference times. On emulated tiers this is exact.
-"""
+"""Measurement of codecs on a model's activations: bytes, time in this process, and accuracy."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, load_sample
+from drlctl.runtime.artifacts.examples import SPLITS, Examples, sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import TIERS, Decision, Result, Span, TensorSpec, Work
-from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, write_bits
+from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import num_bytes, seal, to_frames
@@ -31,18 +27,24 @@ Tensors = list[np.ndarray]
 
 
 def profile_codecs(
-    engine: Engine, model_dir: Path, variant: str, measured: VariantProfile, codecs: Sequence[str]
+    engine: Engine,
+    examples: Mapping[str, Examples],
+    variant: str,
+    measured: VariantProfile,
+    codecs: Sequence[str],
+    losses: Mapping[str, float],
 ) -> dict[str, CodecProfile]:
-    """Codec -> its measurements at every cut of a variant."""
-    examples = {split: load_sample(model_dir, split) for split in SPLITS}
+    """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.  `examples`: by split.
+
+    `losses`: codec -> share of the right answers that it makes wrong.  Other lossy codecs run on every example, from every cut.
+    """
     files = examples[SPLITS[0]].file_bytes() is not None
     every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)  # the cuts of a task are all alike
     cuts = {codec: [cut for cut in every if _applies(codec, cut, files=files)] for codec in codecs}
-    correct = {split: _correct(engine, variant, cuts, part, measured.correct[split]) for split, part in examples.items()}
-    num_bytes = sum(sum(tensor.nbytes for tensor in tensors) for tensors in engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(0)))
-    num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // num_bytes))
-    timed = [engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(index)) for index in range(num_timed)]
-    slower = slower_than_reference(engine, variant, measured)
+    correct = {split: _correct(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
+    num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
+    last = max((cut for found in cuts.values() for cut in found), default=0)
+    timed = [engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
     inputs = slice(max(1, len(engine.manifest.models)))
     profiles = {}
     for codec in codecs:
@@ -56,8 +58,8 @@ def profile_codecs(
         seconds[:, inputs] = seconds[:, :1]
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes.tolist()),
-            encode_s={tier: tuple((slower[tier] * seconds[0]).tolist()) for tier in TIERS},
-            decode_s={tier: tuple((slower[tier] * seconds[1]).tolist()) for tier in TIERS},
+            encode_s=dict.fromkeys(TIERS, tuple(seconds[0].tolist())),
+            decode_s=dict.fromkeys(TIERS, tuple(seconds[1].tolist())),
             correct={split: found[codec] for split, found in correct.items() if codec in found},
         )
     return profiles
@@ -76,12 +78,6 @@ def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
 def _applies(codec: str, cut: int, *, files: bool) -> bool:
     """Whether the codec changes what is sent at the cut.  `files`: inputs are picture files, which only codecs for pictures encode anew."""
     return cut == 0 if is_for_pictures(codec) else cut > 0 or not files
-
-
-def slower_than_reference(engine: Engine, variant: str, measured: VariantProfile) -> dict[str, float]:
-    """Tier -> duration of the variant's stages there, relative to the host that built the model."""
-    reference_s = sum(engine.manifest.variants[variant].stage_reference_s)
-    return {tier: sum(measured.stage_s[tier]) / reference_s for tier in TIERS}
 
 
 def work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:
@@ -108,18 +104,24 @@ def _zeros(specs: Sequence[TensorSpec]) -> Tensors:
 
 
 def _correct(
-    engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...]
+    engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...], losses: Mapping[str, float]
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
     ends = engine.manifest.exit_ends
     kind = kind_of(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
-    right = {codec: np.array([[[bit == "1" for bit in line] for line in plain]] * (ends[-1] + 1)) for codec in lossy}
-    last = max((cut for codec in lossy for cut in cuts[codec]), default=0)
+    right = {codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy}
+    for codec, loss in losses.items():
+        for cut in cuts[codec]:
+            for row in right[codec][cut]:
+                indices = np.flatnonzero(row)
+                row[indices[sample_indices(len(indices), math.ceil(loss * len(indices)))]] = False
+    tested = [codec for codec in lossy if codec not in losses]
+    last = max((cut for codec in tested for cut in cuts[codec]), default=0)
 
     def answer_example(index: int) -> None:
         activations = engine.tensors_at_cuts(variant, examples.inputs(index), last)
-        for codec in lossy:
+        for codec in tested:
             for cut in cuts[codec]:
                 decoded = unpack(pack(activations[cut], codec)).tensors
                 if all((one == other).all() for one, other in zip(decoded, activations[cut], strict=True)):
@@ -128,7 +130,7 @@ def _correct(
                     if cut < end:
                         right[codec][cut, exit, index] = kind.is_right(engine.run(variant, cut, end, exit, decoded), examples.labels[index])
 
-    map_in_threads(answer_example, range(len(examples.labels) if lossy else 0))
+    map_in_threads(answer_example, range(len(examples.labels) if tested else 0))
     for found in right.values():
         found[: len(engine.manifest.models)] = found[0]
     return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}

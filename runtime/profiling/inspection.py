@@ -1,6 +1,6 @@
 """Measurement of the time that nodes take to inspect inputs, for caches and filters.
 
-It is measured on this host and multiplied by the tier's slowdown. The shortest of many inspections counts, to exclude the host's noise.
+It is measured on this host. The shortest of many inspections counts, to exclude the host's noise.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ SMALL_BYTES = 1 << 10
 LARGE_BYTES = 1 << 18
 
 
-def measure_lookup_s(inputs: Sequence[np.ndarray], slowdown: float) -> float:
-    """Seconds for the fingerprint of one of these inputs as clients send them, on a node with this slowdown."""
-    return slowdown * _inspection_s(inputs, digest=True)
+def measure_lookup_s(inputs: Sequence[np.ndarray]) -> float:
+    """Seconds for the fingerprint of one of these inputs as clients send them."""
+    return _inspection_s(inputs, digest=True)
 
 
-def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, slowdown: float, file_for: Manifest | None = None) -> float:
+def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, file_for: Manifest | None = None) -> float:
     """Seconds for the thumbnail of one of these inputs; 0 if they are not pictures.  `file_for`: the model, if they are picture files."""
     try:
-        return slowdown * _inspection_s(inputs, thumbnail_side=side, file_for=file_for)
+        return _inspection_s(inputs, thumbnail_side=side, file_for=file_for)
     except InvalidTensor:
         return 0.0
 
 
-def measure_payload_lookup_s(slowdown: float) -> tuple[float, float]:
+def measure_payload_lookup_s() -> tuple[float, float]:
     """(seconds for the fingerprint of any payload, additional seconds per byte), from a small and a large payload."""
     small_s, large_s = (
-        slowdown * _inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True) for size in (SMALL_BYTES, LARGE_BYTES)
+        _inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True) for size in (SMALL_BYTES, LARGE_BYTES)
     )
     per_byte_s = max(0.0, large_s - small_s) / (LARGE_BYTES - SMALL_BYTES)
     return max(0.0, small_s - per_byte_s * SMALL_BYTES), per_byte_s

@@ -1,6 +1,6 @@
 """The profile: measurements of a model on device, edge and cloud, as a readable JSON file.
 
-The profiler writes it. Simulators, heuristics and the daemon read it.
+It is the model's reference (reference.py) at the speeds that the nodes report, corrected by requests.  Simulators and heuristics read it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Measurements of one variant."""
 
     stage_s: dict[str, tuple[float, ...]]
-    """tier -> median seconds of each stage there, emulated slowdown included. Empty for a tier that a table lacks or has `runs` of."""
+    """tier -> seconds of each stage there, emulated slowdown included. Empty for a tier that a table lacks or has `runs` of."""
     head_s: dict[str, tuple[float, ...]]
     """tier -> seconds of the head of each exit there."""
     providers: dict[str, tuple[str, ...]] = {}
@@ -76,8 +76,6 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     Source: Szekely, Rizzo, Bakirov, Annals of Statistics 2007, definition 4 (biased sample statistic).
     """
     size_bytes: int
-    loaded_bytes: int = 0
-    """Growth of a process's resident set size when all segments are loaded (runtime/models/building/memory_use.py); 0: not measured."""
     codecs: dict[str, CodecProfile] = {}
     """The codecs that the scenario allows, except identity."""
     reconstruction_nmse: tuple[float, ...] = ()
@@ -277,13 +275,13 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     real_links: tuple[str, ...] = ()
     """Those of uplink and wan that were not emulated."""
     of_running_nodes: bool = False
-    """Whether the nodes were given by their addresses, and not started for the measurement."""
+    """Whether the nodes are a site's, and were not started for the measurement."""
     table: str = ""
     """The table that the measurements come from (runtime/profiling/tables). Such a model has no network that could run. Empty: measured."""
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
     speeds: tuple[Speed, Speed, Speed] | None = None
-    """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: measured."""
+    """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: fixed times."""
     has_cloud: bool = True
     """False for a system of device and edge.  Its simulated device never reaches a cloud."""
     evidence: dict[str, Evidence] | None = None
@@ -363,10 +361,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def is_input(self, cut: int) -> bool:
         """As in the manifest."""
         return cut == 0 or cut < len(self.models)
-
-    def narrowest_cut(self, variant: str) -> int:
-        """The cut between two stages that has the fewest bytes; 0 for a model of one stage, and for a task."""
-        return min(range(max(1, len(self.models)), self.num_stages), key=self.variants[variant].cut_bytes.__getitem__, default=0)
 
     def leakage_of(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""

@@ -1,41 +1,37 @@
 """The reference profile: a model on three tiers that are as fast as the host that built it.  It needs no running node.
 
-Times, sizes and accuracies are those of the manifest.  The model's examples add the sizes of picture files, and codecs for pictures.
+Times, sizes and accuracies are those of the manifest.  The model's examples add their results, the sizes of picture files, and codecs.
 Nodes report their speeds relative to these times (runtime/inference/speed.py).
 """
 
 from __future__ import annotations
 
-import math
-import statistics
-import time
-from collections.abc import Mapping, Sequence
+import timeit
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, has_labels, load_sample, load_sample_results, sample_indices
+from drlctl.runtime.artifacts.examples import SPLITS, Examples, has_labels, load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import TIERS, Speed
-from drlctl.runtime.profiling.codecs import plain_bytes, result_bytes, time_codec, work_bytes
+from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs, result_bytes
 from drlctl.runtime.profiling.profile import (
-    CodecProfile,
     FileProfile,
     LinkProfile,
     Machine,
     Overheads,
     Profile,
     VariantProfile,
-    read_bits,
     write_bits,
 )
-from drlctl.runtime.transport.codecs.payload import pack, unpack
+from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
+from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 USUAL_FILE_BYTES = 50_000
 """Stands for the size of picture files if the examples are none.  A prediction uses the size of each request's own file."""
@@ -45,10 +41,6 @@ USUAL_OVERHEADS = Overheads(base_s=2.6e-3, uplink_s=1.5e-3, wan_s=1.7e-3)
 """As measured for the profile of digits-cnn that comes with drlctl."""
 NUM_UNKNOWN_ANSWERS = 100
 """Inputs that stand for the examples of a model without them."""
-CODECS_S = 3.0
-"""Reference time of all runs that test the codecs, which sets the number of examples within the next two limits."""
-FEWEST_TESTED, MOST_TESTED = 24, 200
-NUM_TIMED = 8
 
 
 def manifest_profile(manifest: Manifest) -> Profile:
@@ -107,107 +99,56 @@ def _variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     )
 
 
-def reference_profile(model_dir: Path, picture_codecs: Sequence[str] = ()) -> Profile:
-    """The reference profile of a built model, with these codecs if it has pictures with labels.  That takes a few seconds.
+def reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
+    """The reference profile of a built model, with those of the codecs that apply to it.  A model without data gets none.
 
-    Raises UnknownModel if the folder is damaged.
+    It takes seconds, because a lossy codec loses the share of answers that the manifest's evidence gives.
+    `is_for_experiments`: nodes on this host will get the model's own examples.  Then every example passes every codec at every cut, so
+    that the simulators know which answers are right.  That can take minutes.
+    Raises UnknownModel if the folder is damaged, and for experiments with a model without data.
     """
     engine = Engine(model_dir)
-    profile = manifest_profile(engine.manifest)
-    if not all(has_labels(model_dir, split) for split in SPLITS):
+    manifest = engine.manifest
+    profile = manifest_profile(manifest)
+    if not is_for_experiments and not all(has_labels(model_dir, split) for split in SPLITS):
         return profile
+    variants = {name: _with_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
-    variants = {name: _with_results(info, engine.manifest, model_dir, name) for name, info in profile.variants.items()}
-    if profile.files is None:
-        return replace(profile, variants=variants)
-    tested = _test_codecs(engine, examples[SPLITS[0]], picture_codecs)
-    variants = {
-        name: replace(info, codecs={codec: one.on(info, max(1, len(profile.models))) for codec, one in tested.items()})
-        for name, info in variants.items()
-    }
+    codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_pictures or not is_for_pictures(codec))]
+    losses = {}
+    to_reference = {}
+    if codecs and not is_for_experiments:
+        from drlctl.runtime.models.building.evidence import estimate_changed_share  # nodes start faster without scipy
+
+        losses = {codec: estimate_changed_share(engine, examples[SPLITS[0]], codec) for codec in codecs if not is_lossless(codec)}
+        to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
+    for name, info in variants.items():
+        measured = profile_codecs(engine, examples, name, info, codecs, losses)
+        variants[name] = replace(info, codecs={codec: one.slowed(to_reference) for codec, one in measured.items()})
+    if profile.files is None or (is_for_experiments and examples[SPLITS[0]].file_bytes() is None):
+        return replace(profile, variants=variants, files=None)
     sizes = {split: _input_bytes(part) for split, part in examples.items()}
     return replace(profile, variants=variants, files=replace(profile.files, num_bytes=sizes))
 
 
+def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[str, float]:
+    """Tier -> factor that turns a time on this host into one on the host that built the model."""
+    manifest = engine.manifest
+    run = partial(engine.run, manifest.full_variant, *manifest.largest_segment("edge"), inputs)
+    return dict.fromkeys(TIERS, manifest.full_reference_s / min(timeit.repeat(run, number=1)))
+
+
 def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str) -> VariantProfile:
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
+    thresholds = manifest.variants[variant].exit_thresholds
     return replace(
         info,
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
-        exit_taken=exits_taken(results, manifest.variants[variant].exit_thresholds),
+        exit_taken={split: "".join(map(str, take_exits(each.entropies, thresholds))) for split, each in results.items() if thresholds},
     )
-
-
-def exits_taken(results: Mapping[str, ExitResults], thresholds: Sequence[float]) -> dict[str, str]:
-    """`VariantProfile.exit_taken` from the results on each split."""
-    return {split: "".join(map(str, take_exits(each.entropies, thresholds))) for split, each in results.items() if thresholds}
 
 
 def _input_bytes(examples: Examples) -> tuple[int, ...]:
     sizes = examples.file_bytes()
     return tuple(sizes.tolist()) if sizes is not None else (examples.inputs(0)[0].nbytes,) * len(examples.labels)
-
-
-# ---------------------------------------------------------------- codecs for pictures
-
-
-class _TestedCodec(NamedTuple):
-    """A codec on the inputs of the full model.  Times are reference times."""
-
-    num_bytes: int
-    encode_s: float
-    decode_s: float
-    loss: float
-    """Share of the right answers that it makes wrong."""
-
-    def on(self, info: VariantProfile, num_cuts: int) -> CodecProfile:
-        """The profile for a variant, if each of its exits loses the same share.  The first `num_cuts` cuts have the input."""
-        rest = (0.0,) * (len(info.cut_bytes) - num_cuts)
-        return CodecProfile(
-            cut_bytes=(self.num_bytes,) * num_cuts + info.cut_bytes[num_cuts:],
-            encode_s=dict.fromkeys(TIERS, (self.encode_s,) * num_cuts + rest),
-            decode_s=dict.fromkeys(TIERS, (self.decode_s,) * num_cuts + rest),
-            correct={split: (self._with_loss(exits),) * num_cuts + (exits,) * len(rest) for split, exits in info.correct.items()},
-        )
-
-    def _with_loss(self, exits: tuple[str, ...]) -> tuple[str, ...]:
-        correct = np.array([read_bits(bits) for bits in exits])
-        for row in correct:
-            right = np.flatnonzero(row)
-            row[right[sample_indices(len(right), math.ceil(self.loss * len(right)))]] = False
-        return write_bits(correct)
-
-
-def _test_codecs(engine: Engine, examples: Examples, codecs: Sequence[str]) -> dict[str, _TestedCodec]:
-    """Run the full model on some examples with and without each codec.
-
-    Few examples cannot show that a codec is harmless.  So each codec counts as losing one answer more (Laplace's rule of succession).
-    """
-    if not codecs:
-        return {}
-    manifest = engine.manifest
-    variant = manifest.full_variant
-    kind = kind_of(manifest)
-    affordable = int(CODECS_S / (len(codecs) + 1) / max(manifest.full_reference_s, 1e-6))
-    chosen = sample_indices(len(examples.labels), min(max(affordable, FEWEST_TESTED), MOST_TESTED)).tolist()
-    inputs = [examples.inputs(index) for index in chosen]
-    took_s = []
-
-    def num_right(every: Sequence[Sequence[np.ndarray]]) -> int:
-        answers = []
-        for tensors in every:
-            began_s = time.perf_counter()
-            answers.append(engine.run(variant, 0, manifest.num_stages, len(manifest.exit_ends) - 1, tensors))
-            took_s.append(time.perf_counter() - began_s)
-        return sum(kind.is_right(answer, examples.labels[index]) for answer, index in zip(answers, chosen, strict=True))
-
-    plain = num_right(inputs)
-    to_reference = manifest.full_reference_s / statistics.median(took_s)
-    tested = {}
-    for codec in codecs:
-        num_lost = max(0, plain - num_right([unpack(pack(tensors, codec)).tensors for tensors in inputs]))
-        encode_s, decode_s = (to_reference * time_codec(codec, inputs[:NUM_TIMED])).tolist()
-        num_bytes = round(statistics.fmean(work_bytes(manifest, variant, 0, tensors, codec) for tensors in inputs))
-        tested[codec] = _TestedCodec(num_bytes, encode_s, decode_s, (num_lost + 1) / (plain + 2))
-    return tested

@@ -86,18 +86,6 @@ class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
 
 
-class MeasuredRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker has finished a RunMeasure, or a part of it."""
-
-    request_id: int
-    tier_s: tuple[float, ...]
-    host_s: tuple[float, ...]
-    at_s: float
-    error: str = ""
-    num_threads: int = 1
-    worker: int = 0
-
-
 class Inspected(msgspec.Struct, frozen=True, kw_only=True):
     """An Inspect is done."""
 
@@ -225,7 +213,6 @@ Event = (
     | NotUnderstood
     | Computed
     | ComputedBatch
-    | MeasuredRun
     | Inspected
     | TrainerDone
     | ReleaseLoaded
@@ -310,21 +297,6 @@ class RunBatch(msgspec.Struct, frozen=True, kw_only=True):
     """Emulated tiers only: share of one run's time that a batch takes only once (`affine_batch_s`)."""
 
 
-class RunMeasure(msgspec.Struct, frozen=True, kw_only=True):
-    """Measure the time of a segment. After `MEASURING_S` the worker returns what it has, so that requests do not wait long."""
-
-    request_id: int
-    model: str
-    variant: str
-    start: int
-    stop: int
-    exit: int | None
-    repeats: int
-    pace_s: float
-    threaded: bool = False
-    worker: int = 0
-
-
 class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Fetch a release from the controller, verify it, and make its models and its policy ready."""
 
@@ -395,7 +367,6 @@ Instruction = (
     | RestartLinks
     | Run
     | RunBatch
-    | RunMeasure
     | Inspect
     | LoadRelease
     | CancelLoad

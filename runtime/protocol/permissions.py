@@ -29,7 +29,6 @@ from drlctl.runtime.messages import (
     Leaving,
     ManifestQuery,
     MaskKeys,
-    Measure,
     Message,
     OfferQuery,
     PartTaken,
@@ -68,7 +67,7 @@ _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "controller": (StatusQuery,),
-    "trainer": (*_JOBS, *_PARTS, Measure, StatusQuery, ManifestQuery),
+    "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
     "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
     "edge": (CacheQuery, OfferQuery),
     "operator": (TakeOver, DevicesQuery, OfferQuery, StatusQuery),

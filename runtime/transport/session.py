@@ -10,14 +10,11 @@ from typing import TypeVar
 
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput, MalformedMessage, NotAllowed, OtherVersion, PeerLost
+from drlctl.runtime.errors import MalformedMessage, NotAllowed, OtherVersion, PeerLost
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     Decision,
-    Failure,
     ManifestQuery,
-    Measure,
-    Measured,
     Message,
     Offer,
     OfferQuery,
@@ -143,30 +140,6 @@ class Session:
         request_id = next(self._ids)
         self.send(StatusQuery(request_id=request_id), timeout_s=timeout_s)
         return self._of_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
-
-    def measure(
-        self,
-        model: str,
-        variant: str,
-        start: int,
-        stop: int,
-        exit: int | None,
-        repeats: int,
-        timeout_s: float = 60.0,
-        *,
-        threaded: bool = False,
-    ) -> Measured:
-        """Measure the time of a segment on the node. Raises InvalidInput if it does not exist, PeerLost without an answer."""
-        request_id = next(self._ids)
-        self.send(
-            Measure(
-                request_id=request_id, model=model, variant=variant, start=start, stop=stop, exit=exit, repeats=repeats, threaded=threaded
-            )
-        )
-        answer = self.answer(request_id, timeout_s)
-        if isinstance(answer, Failure):
-            raise InvalidInput(f"{self.address}: {answer.message}")
-        return self._of_kind(answer, Measured)
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
         """What an edge serves. Raises like `ask`."""

@@ -16,7 +16,6 @@ SITE = 'extends = "calm"\n[topology.devices.camera]\ncount = 2\nedges = ["rack"]
     [
         ("study techniques site.toml", "names camera, rack, pi"),
         ("study levels site.toml", "names camera, rack, pi"),
-        ("profile site.toml --address tcp://127.0.0.1:1", "names camera, rack, pi"),
         ("fit site.toml --clients 3", "names 2 devices"),
         ("fit site.toml --clients 2", "pi is no device's home edge"),
     ],

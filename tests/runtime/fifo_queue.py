@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from drlctl.runtime.protocol.events import Run, RunMeasure
+from drlctl.runtime.protocol.events import Run
 
 
 class FifoQueue:
@@ -12,11 +12,11 @@ class FifoQueue:
 
     def __init__(self, max_waiting: int) -> None:
         self._max_waiting = max_waiting
-        self._waiting: deque[tuple[Run | RunMeasure, float, float]] = deque()
+        self._waiting: deque[tuple[Run, float, float]] = deque()
         self._waiting_s = 0.0
         self._running: tuple[float, float] | None = None
 
-    def offer(self, job: Run | RunMeasure, expected_s: float, expires_at_s: float) -> bool:
+    def offer(self, job: Run, expected_s: float, expires_at_s: float) -> bool:
         """Append a job that should take `expected_s`.  False if the queue is full."""
         if len(self._waiting) >= self._max_waiting:
             return False
@@ -24,9 +24,9 @@ class FifoQueue:
         self._waiting_s += expected_s
         return True
 
-    def start_next(self, at_s: float) -> tuple[Run | RunMeasure | None, list[Run | RunMeasure]]:
+    def start_next(self, at_s: float) -> tuple[Run | None, list[Run]]:
         """The next job that has not expired, if the worker is idle, and the expired ones before it."""
-        expired: list[Run | RunMeasure] = []
+        expired: list[Run] = []
         while self._running is None and self._waiting:
             job, expected_s, expires_at_s = self._waiting.popleft()
             self._waiting_s -= expected_s

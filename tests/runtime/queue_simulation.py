@@ -10,7 +10,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, RefusalReason
-from drlctl.runtime.protocol.events import Run, RunMeasure
+from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -22,11 +22,6 @@ def run(request_id: int) -> Run:
     return Run(
         request_id=request_id, model="tiny", variant="fp32", start=0, stop=1, exit=None, payload=Payload(), codec="identity", slowdown=1.0
     )
-
-
-def measure(request_id: int) -> RunMeasure:
-    """A measurement."""
-    return RunMeasure(request_id=request_id, model="tiny", variant="fp32", start=0, stop=1, exit=None, repeats=1, pace_s=0.0)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -49,6 +49,8 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     observation: Observation
     speeds: dict[Tier, TierSpeed] = {}
     """Of the tiers that the device reached."""
+    memory_bytes: dict[Tier, int] = {}
+    """The peak resident set size of their nodes."""
     reason: str
     """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
     digest: str

@@ -227,6 +227,7 @@ class Supervisor:
                         device=device.name,
                         observation=observation,
                         speeds=speeds,
+                        memory_bytes={node.tier: node.memory_bytes for node in report.nodes},
                         reason=origin.reason,
                         digest=origin.digest,
                         ended=ended,

@@ -37,6 +37,7 @@ from drlctl.runtime.inference.thumbnails import block_means
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import num_bytes
 
@@ -47,6 +48,8 @@ MAX_PER_CLASS = 600
 """So many unchanged answers give a bound of 0.5 %."""
 NUM_WITHOUT_BOUND = 30
 """If there is not enough evidence, only so many examples are tested, for a first impression."""
+NUM_FOR_ESTIMATE = 100
+"""Examples that test a codec which the build has not tested."""
 TENSOR_CODECS = ("fp16", "int8")
 """They are tested on the full model, at all cuts at once.  A request passes at most two."""
 COPY_DISTANCE = 0.1
@@ -116,6 +119,21 @@ def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors],
             saved_traffic=float(np.median([trial.saved_traffic for trial in results])),
         )
     write_manifest(replace(manifest, lossy_choices=evidence), directory)
+
+
+def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> float:
+    """The share of the full model's answers that a lossy codec changes: from the manifest's evidence, or else from the same test now.
+
+    Few examples cannot show that a codec is harmless.  So it counts as changing one answer more (Laplace's rule of succession).
+    """
+    manifest = engine.manifest
+    choice = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1, codec=codec)
+    known = (manifest.evidence or {}).get(name_choice(find_techniques(manifest, choice)))
+    if known is not None and known.num_examples >= NUM_WITHOUT_BOUND:
+        return (known.num_changed + 1) / (known.num_examples + 2)
+    chosen = sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist()
+    trials = map_in_threads(partial(_try_choices, engine, [choice], examples), chosen)
+    return (sum(trial.is_changed for (trial,) in trials) + 1) / (len(chosen) + 2)
 
 
 def bound_share(num_changed: int, num_examples: int) -> float:
@@ -267,7 +285,7 @@ def _apply_codec(engine: Engine, choice: Decision, tensors: Tensors, file_bytes:
     if choice.codec == IDENTITY:
         return 0, tensors, 1.0
     payload = pack(tensors, choice.codec)
-    if choice.codec in PICTURE_CODECS:
+    if is_for_pictures(choice.codec):
         return 0, unpack(payload).tensors, num_bytes(payload.frames) / file_bytes
     last = engine.manifest.num_stages - 1
     for cut in range(last):

@@ -12,32 +12,26 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, SystemFailure
+from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage
 from drlctl.runtime.host.durations import BusyTime, ShortestDurations, SmoothedDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.early_exit import run_segment
-from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import client_of
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.pictures import load_formats
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
-from drlctl.runtime.protocol.queue.measurements import MEASURING_S
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import spec_of
 
-WARM_UP_RUNS = 3
-"""Most runs before a measurement."""
-WARM_UP_S = 5e-3
-"""Time after which one of these runs is the last."""
 QUICK_S = 2e-3
 """Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
 2 ms delays a heartbeat by less than a link's jitter."""
@@ -45,8 +39,8 @@ QUICK_BESIDE_OTHERS_S = 5e-4
 """The same while other jobs run or wait. Longer ones go to the threads, so that they use several cores."""
 
 
-Job = Run | RunBatch | RunMeasure
-Done = Computed | ComputedBatch | MeasuredRun
+Job = Run | RunBatch
+Done = Computed | ComputedBatch
 
 
 NOT_DECODED = Timing(0.0, 0.0)
@@ -98,23 +92,19 @@ class ComputeWorker:
         """
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         first = rows[0]
-        if not isinstance(first, Run) or first.slowdown > 1:
+        if first.slowdown > 1:
             return False
         if self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
             return False
         info = self._engines[first.model].manifest.variants[first.variant]
-        return not info.varying or all(isinstance(row, Run) and row.payload.specs == info.cuts[first.start] for row in rows)
+        return not info.varying or all(row.payload.specs == info.cuts[first.start] for row in rows)
 
     def perform(self, job: Job) -> Done:
         """Perform a job on the caller's thread."""
         with self._busy:
-            match job:
-                case Run():
-                    return self.compute(job)
-                case RunBatch():
-                    return self.compute_batch(job)
-                case RunMeasure():
-                    return self._measure(job)
+            if isinstance(job, RunBatch):
+                return self.compute_batch(job)
+            return self.compute(job)
 
     def busy_s(self) -> float:
         """Time so far in which at least one job ran. Safe to call from any thread."""
@@ -231,35 +221,6 @@ class ComputeWorker:
         self._stopping.wait(rest_s)
         return True
 
-    def _measure(self, job: RunMeasure) -> MeasuredRun:
-        tier_s: list[float] = []
-        host_s: list[float] = []
-        engine = self._engines[job.model]
-        if job.threaded:
-            engine = engine.threaded(job.variant) or engine
-        ended = partial(MeasuredRun, request_id=job.request_id, worker=job.worker, num_threads=engine.num_threads)
-        try:
-            inputs = random_inputs(engine.manifest.variants[job.variant], job.start, np.random.default_rng(0))
-            began_s = time.perf_counter()
-            warm_ups = 0
-            while len(host_s) < job.repeats:
-                if self._stopping.is_set():
-                    raise SystemFailure("the node is stopping")
-                start_s = time.perf_counter()
-                if host_s and start_s - began_s > MEASURING_S:
-                    break
-                engine.run(job.variant, job.start, job.stop, job.exit, inputs)
-                host_end_s = time.perf_counter()
-                if warm_ups == 0 or (warm_ups < WARM_UP_RUNS and host_end_s - began_s < WARM_UP_S):
-                    warm_ups += 1
-                    continue
-                self._pace(start_s + job.pace_s)
-                host_s.append(host_end_s - start_s)
-                tier_s.append(time.perf_counter() - start_s)
-        except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this measurement only, not the node
-            return ended(tier_s=(), host_s=(), at_s=time.perf_counter(), error=str(exc))
-        return ended(tier_s=tuple(tier_s), host_s=tuple(host_s), at_s=time.perf_counter())
-
 
 class DelayLine:
     """Delays Sends until their release times, in its own thread."""
@@ -316,7 +277,7 @@ class DelayLine:
             self._wake()
 
 
-def _first(job: Job) -> Run | RunMeasure:
+def _first(job: Job) -> Run:
     return job.rows[0] if isinstance(job, RunBatch) else job
 
 

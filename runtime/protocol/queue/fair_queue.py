@@ -50,13 +50,13 @@ from dataclasses import dataclass, field
 import msgspec
 
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.protocol.events import Run, RunMeasure
+from drlctl.runtime.protocol.events import Run
 
 
 class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     """A waiting job. Times are those of the node's own clock."""
 
-    job: Run | RunMeasure
+    job: Run
     expected_s: float
     """Expected seconds if it runs alone."""
     offered_at_s: float

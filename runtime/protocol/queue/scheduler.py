@@ -1,4 +1,4 @@
-"""The scheduler of a node: queues the stages of requests and the measurements for its workers."""
+"""The scheduler of a node: queues the stages of requests for its workers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import statistics
 from collections.abc import Collection, Mapping
 
 import msgspec
-import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
@@ -14,7 +13,7 @@ from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
-from drlctl.runtime.protocol.events import Run, RunBatch, RunMeasure
+from drlctl.runtime.protocol.events import Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModel, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peers
@@ -32,7 +31,7 @@ class Scheduler:
         self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
-        self._started: dict[int, Run | RunMeasure] = {}
+        self._started: dict[int, Run] = {}
         """By worker."""
         self._sizes = PayloadSizes()
         self._alone_s: dict[Segment, float] = {}
@@ -76,11 +75,6 @@ class Scheduler:
         """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
         return self._queue.count_passing(self._identity.tenancy.lane(task.tenant), at_s)
 
-    def offer_measurement(self, job: RunMeasure, expected_s: float, at_s: float) -> Refusal | None:
-        """Queue a measurement, which never expires."""
-        self._queue.make_room("", at_s)
-        return self._queue.offer(job, expected_s, np.inf, at_s=at_s)
-
     # ------------------------------------------------------------ starting
 
     @property
@@ -88,7 +82,7 @@ class Scheduler:
         """Whether a worker is idle and a job waits; else `start_next` starts nothing."""
         return self._queue.may_start
 
-    def start_next(self, tasks: Mapping[int, Task], at_s: float) -> tuple[Run | RunBatch | RunMeasure | None, list[int]]:
+    def start_next(self, tasks: Mapping[int, Task], at_s: float) -> tuple[Run | RunBatch | None, list[int]]:
         """The job that starts now, if any, and the requests that were dropped, because they would end too late.
 
         `tasks` are the unfinished requests; jobs of other requests are skipped.
@@ -97,13 +91,10 @@ class Scheduler:
         while True:
             worker = self._queue.idle_worker
             jobs, late = self._queue.start_next(at_s)
-            dropped += [job.request_id for job in late if isinstance(job, Run) and _wanted(job, tasks)]
+            dropped += [job.request_id for job in late if _wanted(job, tasks)]
             if not jobs:
                 return None, dropped
-            if isinstance(jobs[0], RunMeasure):
-                self._started[worker] = jobs[0]
-                return msgspec.structs.replace(jobs[0], worker=worker), dropped
-            rows = tuple(job for job in jobs if isinstance(job, Run) and _wanted(job, tasks))
+            rows = tuple(job for job in jobs if _wanted(job, tasks))
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
@@ -115,7 +106,7 @@ class Scheduler:
     def finished(self, worker: int, at_s: float) -> None:
         """The worker's job is done. The time of encoding alone has no expected duration, and tells nothing about the pace."""
         started = self._started.pop(worker, None)
-        if isinstance(started, Run) and started.start < started.stop:
+        if started is not None and started.start < started.stop:
             started_at_s, expected_s = self._queue.running[worker]
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished(worker)
@@ -124,10 +115,6 @@ class Scheduler:
         """The node has these speeds for its models. Their mean is the pace while it has not computed lately."""
         if speeds and not self._identity.has_fixed_times:
             self.pace.assume(statistics.geometric_mean(speed.slowdown for speed in speeds))
-
-    def is_measuring(self, request_id: int) -> bool:
-        """Whether the measurement with this id runs."""
-        return any(isinstance(job, RunMeasure) and job.request_id == request_id for job in self._started.values())
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""

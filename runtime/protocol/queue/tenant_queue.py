@@ -18,7 +18,7 @@ from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, Batch
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog, client_of
 from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
-from drlctl.runtime.protocol.events import Run, RunMeasure
+from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.queue.batcher import Batch, gather, hold_until_s
 from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
 
@@ -60,7 +60,7 @@ class TenantQueue:
 
     def offer(
         self,
-        job: Run | RunMeasure,
+        job: Run,
         expected_s: float,
         expires_at_s: float,
         *,
@@ -72,16 +72,15 @@ class TenantQueue:
         """Append a job that is expected to take `expected_s` alone. Returns None if it is accepted.
 
         `tenant`: "" is the first one. `remainder_s`: time that the request needs after this job. Jobs with the same `key` may run as a
-        batch. Measurements do not count for rate limits and admission control.
+        batch.
         """
         tenant = tenant or self._first
         refusal = self._no_room(tenant)
-        if refusal is None and isinstance(job, Run):
+        if refusal is None:
             refusal = self._over_quota_or_late(tenant, expected_s, expires_at_s - remainder_s, at_s)
         if refusal is not None:
             return refusal
-        if isinstance(job, Run):
-            self._quotas[tenant].take(expected_s, at_s)
+        self._quotas[tenant].take(expected_s, at_s)
         if len(self.running) < self._num_workers and not self._fair.num_waiting:
             self._fair.rest()
         item = Waiting(
@@ -112,7 +111,7 @@ class TenantQueue:
         if self._no_room(tenant or self._first) is not None:
             self._fair.keep(lambda item: at_s < item.expires_at_s)
 
-    def start_next(self, at_s: float) -> tuple[list[Run | RunMeasure], list[Run | RunMeasure]]:
+    def start_next(self, at_s: float) -> tuple[list[Run], list[Run]]:
         """If a worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
 
         If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
@@ -216,9 +215,9 @@ class TenantQueue:
         needed_s = self._pace.least(at_s) * expected_s
         return refusal_if_late(self.expected_wait_s(tenant, at_s), needed_s, left_s)
 
-    def _drop_late(self, at_s: float) -> list[Run | RunMeasure]:
+    def _drop_late(self, at_s: float) -> list[Run]:
         """Remove jobs that would end too late from the front of every lane, without a charge."""
-        dropped = list[Run | RunMeasure]()
+        dropped = list[Run]()
         pace = self._pace.least(at_s) if self._admission else 0.0
         for name, lane in self._fair.lanes.items():
             while lane.jobs and self._is_late(lane.jobs[0], pace, at_s):
@@ -228,7 +227,7 @@ class TenantQueue:
     def _is_late(self, item: Waiting, pace: float, at_s: float) -> bool:
         return at_s >= item.expires_at_s or (self._admission and at_s + pace * item.expected_s > item.due_at_s + ROUNDING_S)
 
-    def _take(self, lead: str, batch: Batch) -> list[Run | RunMeasure]:
+    def _take(self, lead: str, batch: Batch) -> list[Run]:
         """Start a batch, and charge each row an equal share of its duration."""
         self._fair.begin(lead)
         for tenant in batch.tenants:

@@ -27,7 +27,7 @@ from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.runtime.profiling.profiler import measure_profile
+from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.progress import silent
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
@@ -117,13 +117,7 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:
     folder = add()
-    with (
-        serving(node("cloud", folder)) as cloud,
-        serving(node("edge", folder, cloud.address)) as edge,
-        serving(node("device", folder, edge.address)) as device,
-    ):
-        addresses = {"device": device.address, "edge": edge.address, "cloud": cloud.address}
-        profile = measure_profile(addresses, folder, scenario="mine", scenario_digest="", max_attempts=1)
+    profile = reference_profile(folder)
     path = profile_path("net")
     save_profile(profile, path)
     assert new_profile_path("net", MINE) != path  # it is still of use

@@ -20,7 +20,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.profiling.profiler import measure_profile
+from drlctl.runtime.profiling.reference import reference_profile
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
 pytestmark = pytest.mark.live
@@ -50,7 +50,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     )
     scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
     with launch_nodes(scenario.topology, directory, allowance=workload.allowance) as nodes:
-        profile = measure_profile(nodes.addresses, directory, scenario="calm", scenario_digest="", codecs=(CODEC,), max_attempts=1)
+        profile = reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))
             for codec in ("identity", CODEC):

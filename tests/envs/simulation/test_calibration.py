@@ -5,13 +5,17 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from drlctl.envs.cost.speeds import TierSpeed, profile_at_speeds
+from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.calibration import NUM_ATTEMPTS, Residuals, calibrate, calibration_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Overheads
+from drlctl.runtime.profiling.reference import manifest_profile
 from tests.envs.profiles import make_profile, make_scenario
+from tests.runtime.protocol_helpers import tiny_manifest
 
 QUIET, BUSY = Overheads(base_s=0.002, uplink_s=0.001, wan_s=0.0015), Overheads(base_s=1.06)
 
@@ -89,3 +93,16 @@ def test_calibration_has_no_privacy_limit() -> None:
     scenario = make_scenario()
     private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
     assert calibration_scenario(private) == calibration_scenario(scenario)
+
+
+@pytest.mark.slow
+def test_a_machine_that_is_slower_than_it_reports_is_no_overhead() -> None:
+    reported = manifest_profile(tiny_manifest())
+    reported = msgspec.structs.replace(reported, variants=dict.fromkeys(("fp32", "int8"), reported.variants["fp32"]))
+    scenario = load_scenario("local").of_model(reported.model)
+    true = profile_at_speeds(reported, {"edge": TierSpeed(Speed((("fp32", 1.1), ("int8", 1.4))))})
+    profile, residuals = calibrate(reported, scenario, EventSystem(calibration_scenario(scenario, reported), true, split="test"))
+    for name, info in true.variants.items():
+        assert profile.variants[name].stage_s["edge"] == pytest.approx(info.stage_s["edge"])
+    assert profile.overheads.uplink_s == pytest.approx(true.overheads.uplink_s, abs=1e-4)
+    assert residuals.median_abs_fraction < 0.01

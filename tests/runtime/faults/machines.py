@@ -27,12 +27,10 @@ from drlctl.runtime.protocol.events import (
     Event,
     Inspect,
     Instruction,
-    MeasuredRun,
     Note,
     RestartLinks,
     Run,
     RunBatch,
-    RunMeasure,
     Send,
     TrainerDone,
 )
@@ -129,9 +127,6 @@ class Worker:
                 return self._computed(instruction, at_s)
             case RunBatch(rows=rows):
                 return ComputedBatch(rows=tuple(self._computed(row, at_s) for row in rows), at_s=at_s)
-            case RunMeasure(request_id=request_id, repeats=repeats):
-                times_s = (0.01,) * self._rng.randint(1, repeats)
-                return MeasuredRun(request_id=request_id, tier_s=times_s, host_s=times_s, at_s=at_s)
             case Inspect():
                 inspected = self._inspector.inspect(instruction)
                 return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock

@@ -6,18 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from drlctl.runtime.host.steal import StealMeter, least_disturbed, stolen_fraction
-
-
-class Scripted(StealMeter):
-    """A meter with a given value."""
-
-    def __init__(self, share: float | None) -> None:
-        self._share = share
-
-    def fraction(self) -> float | None:
-        """The given value."""
-        return self._share
+from drlctl.runtime.host.steal import StealMeter, stolen_fraction
 
 
 def test_stolen_time_is_a_share_of_all_time() -> None:
@@ -33,19 +22,3 @@ def test_this_machine_tells_a_share_or_nothing() -> None:
     """On the test machine, the meter returns a share or None."""
     share = StealMeter().fraction()
     assert share is None or 0.0 <= share <= 1.0
-
-
-@pytest.mark.parametrize(
-    ("shares", "expected"),
-    [
-        ([0.0], (0, 0.0)),
-        ([None], (0, None)),
-        ([0.3, 0.02], (1, 0.02)),
-        ([0.3, 0.1, 0.2], (1, 0.1)),
-    ],
-)
-def test_measurements_are_repeated_while_the_host_disturbs(shares: list[float | None], expected: tuple[int, float | None]) -> None:
-    """Measurements are repeated up to a limit, and the one with least steal time counts."""
-    numbers, meters = iter(range(len(shares))), iter(shares)
-    assert least_disturbed(lambda: next(numbers), 3, lambda: Scripted(next(meters))) == expected
-    assert next(numbers, None) is None

@@ -15,7 +15,7 @@ import psutil
 import pytest
 import zmq
 
-from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
+from drlctl.runtime.errors import PeerLost, SystemFailure
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Ack, Decision, Failure, Result, Submit, Work
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
@@ -139,13 +139,6 @@ def test_bytes_that_are_no_message_do_no_harm(
             wait_until(lambda: target.status().counters.get("malformed", 0) == before + 1, "the message to be counted")
     raw.term()
     assert session.infer("digits-cnn", images[0], 5.0, decision((2, 5))).status == "ok"
-
-
-def test_an_impossible_measurement_is_refused(session: Session) -> None:
-    """Measuring stages that do not exist raises InvalidInput."""
-    with pytest.raises(InvalidInput, match="expected 0 <= start < stop"):
-        session.measure("digits-cnn", "fp32", 5, 99, None, 3)
-    assert len(session.measure("digits-cnn", "fp32", 5, 6, None, 3).tier_s) == 3
 
 
 def test_a_deadline_too_short_is_told(session: Session, images: np.ndarray) -> None:

@@ -10,8 +10,6 @@ from drlctl.runtime.messages import (
     Ack,
     EpisodeStarted,
     Failure,
-    Measure,
-    Measured,
     Message,
     NodeTelemetry,
     Ping,
@@ -24,8 +22,7 @@ from drlctl.runtime.messages import (
     Work,
     client_of,
 )
-from drlctl.runtime.protocol.events import CutOff, MeasuredRun, Note, RestartLinks, Run, RunMeasure, Send, Undelivered
-from drlctl.runtime.protocol.queue.measurements import MAX_MEASUREMENTS
+from drlctl.runtime.protocol.events import CutOff, Note, RestartLinks, Send, Undelivered
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,
@@ -128,11 +125,11 @@ def test_expired_requests_leave_the_queue() -> None:
     assert [type(message) for message in sent(edge.handle(work(4, 1.3, (0, 3), 0, budget_s=5.0)), "down")] == [Ack]
     edge.handle(tick(8.0))
     edge.handle(work(5, 8.0, (0, 3), 0, budget_s=5.0))
-    assert edge.handle(received(Measure(request_id=9, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=3), at_s=8.1)) == []
+    edge.handle(work(9, 8.1, (0, 3), 0, budget_s=5.0))
     out = edge.handle(computed(1, 1.0, 9.0, [LOGITS]))
     assert [run.request_id for run in runs(out)] == [5]
     out = edge.handle(computed(5, 9.0, 9.1, [LOGITS]))
-    assert [item.request_id for item in out if isinstance(item, RunMeasure)] == [9]
+    assert [run.request_id for run in runs(out)] == [9]
 
 
 def test_backlog_counts_waiting_work_and_the_rest_of_the_running() -> None:
@@ -264,71 +261,6 @@ def test_episode_start_forgets_unfinished_requests() -> None:
     assert runs(cloud.handle(computed(1, 1.0, 1.2, [LOGITS]))) == []
 
 
-def test_measure_queues_behind_work_and_answers() -> None:
-    """A measurement waits in the queue like other jobs, and an impossible one is refused."""
-    edge = make_node()
-    measure = Measure(request_id=9, model="tiny", variant="fp32", start=0, stop=2, exit=0, repeats=3)
-    (job,) = [item for item in edge.handle(received(measure, at_s=1.0)) if isinstance(item, RunMeasure)]
-    assert (job.start, job.stop, job.exit, job.repeats) == (0, 2, 0, 3)
-    wrong = Measure(request_id=10, model="tiny", variant="fp32", start=0, stop=3, exit=0, repeats=3)
-    failure = only(sent(edge.handle(received(wrong, at_s=1.0)), "down"), Failure)
-    assert isinstance(failure, Failure)
-    assert "needs stop=2" in failure.message
-
-
-def test_an_episode_refuses_its_clients_measurements_that_wait() -> None:
-    """A new episode refuses its client's waiting measurements; running ones and those of others are completed."""
-    edge = make_node()
-    first, second = (Measure(request_id=number, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=1) for number in (8, 9))
-    edge.handle(received(first, at_s=1.0))
-    edge.handle(received(second, at_s=1.0))
-    edge.handle(received(second, at_s=1.0, peer=b"another"))
-    out = edge.handle(start_episode(2, 1.1))
-    (failure,) = sent(out, "down")
-    assert isinstance(failure, Failure)
-    assert (failure.request_id, failure.status) == (9, "peer_lost")
-    answer, following = edge.handle(MeasuredRun(request_id=8, tier_s=(0.1,), host_s=(0.1,), error="", at_s=1.2))[::-1]
-    assert isinstance(answer, Send)
-    assert answer.peer == b"client"
-    assert isinstance(following, RunMeasure)
-    (answer,) = edge.handle(MeasuredRun(request_id=following.request_id, tier_s=(0.1,), host_s=(0.1,), error="", at_s=1.3))
-    assert isinstance(answer, Send)
-    assert answer.peer == b"another"
-    assert sent([answer], "down") == [Measured(request_id=9, tier_s=(0.1,), host_s=(0.1,))]
-
-
-def test_a_long_measurement_makes_way_for_requests() -> None:
-    """Its worker returns after a while, and the rest is queued behind the requests that arrived meanwhile."""
-    edge = make_node()
-    edge.handle(received(Measure(request_id=1, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=3000), at_s=1.0))
-    assert edge.node.telemetry(1.0)[0].backlog_s < 0.1
-    edge.handle(work(2, 1.0, cuts=(0, 3), stage=0))
-    (run,) = edge.handle(MeasuredRun(request_id=1, tier_s=(0.1,) * 1000, host_s=(0.2,) * 1000, at_s=1.1))
-    assert isinstance(run, Run)
-    rest = edge.handle(computed(2, 1.1, 1.2, [LOGITS]))[0]
-    assert isinstance(rest, RunMeasure)
-    assert rest.repeats == 2000
-    (answer,) = sent(edge.handle(MeasuredRun(request_id=1, tier_s=(0.1,) * 2000, host_s=(0.2,) * 2000, at_s=1.3)), "down")
-    assert answer == Measured(request_id=1, tier_s=(0.1,) * 3000, host_s=(0.2,) * 3000)
-
-
-def test_too_many_measurements_are_refused() -> None:
-    """Requests would wait for a part of each."""
-    edge = make_node()
-    for number in range(5):
-        out = edge.handle(received(Measure(request_id=number, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=1), at_s=1.0))
-        refused = [message.status for message in sent(out, "down") if isinstance(message, Failure)]
-        assert refused == (["overload"] if number >= MAX_MEASUREMENTS else [])
-
-
-def test_a_measurement_is_not_queued_twice() -> None:
-    """A repeated measurement of the same client is ignored."""
-    edge = make_node()
-    measure = Measure(request_id=9, model="tiny", variant="fp32", start=0, stop=2, exit=0, repeats=3)
-    edge.handle(received(measure, at_s=1.0))
-    assert edge.handle(received(measure, at_s=1.0)) == []
-
-
 @pytest.mark.parametrize(
     "message",
     [
@@ -403,12 +335,11 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(edge.node.measurements, "ask", broken)
+        patch.setattr(edge.node, "status", broken)
         patch.setattr(edge.node.down, "is_node", broken)
-        measure = Measure(request_id=3, model="tiny", variant="fp32", start=0, stop=3, exit=1, repeats=1)
-        note, *answer = edge.handle(received(measure, at_s=1.0))
+        note, *answer = edge.handle(received(StatusQuery(request_id=3), at_s=1.0))
         assert isinstance(note, Note)
-        assert (note.level, note.details["event"], note.details["error"]) == ("error", "Measure", "ZeroDivisionError: ")
+        assert (note.level, note.details["event"], note.details["error"]) == ("error", "StatusQuery", "ZeroDivisionError: ")
         (failure,) = sent(answer, "down")
         assert isinstance(failure, Failure)
         assert (failure.request_id, failure.status) == (3, "internal")

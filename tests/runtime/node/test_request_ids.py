@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Measure, Submit, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Submit, Work, client_of, local_id, request_id_of
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.session import session_ids
@@ -17,7 +17,6 @@ from tests.runtime.protocol_helpers import decision
 ASKS: list[Callable[[int], object]] = [
     lambda id: Submit(request_id=id, model="tiny", deadline_s=1.0),
     lambda id: Work(request_id=id, decision=decision((0, 3)), stage=0, budget_s=1.0),
-    lambda id: Measure(request_id=id, model="tiny", variant="fp32", start=0, stop=1, exit=None, repeats=1),
 ]
 
 

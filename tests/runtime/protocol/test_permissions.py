@@ -22,7 +22,6 @@ from drlctl.runtime.messages import (
     Join,
     Leaving,
     ManifestQuery,
-    Measure,
     Message,
     OfferQuery,
     Pong,
@@ -40,7 +39,6 @@ DECISION = Decision(model="m", variant="fp32", cuts=(0, 0), exit=0)
 SUBMIT = Submit(request_id=1, model="m", deadline_s=1.0)
 WORK = Work(request_id=1, decision=DECISION, stage=0, budget_s=1.0)
 START = FitStart(request_id=1, job=FitJob(name="j"), role="client")
-MEASURE = Measure(request_id=1, model="m", variant="fp32", start=0, stop=1, exit=None, repeats=1)
 DECIDED = Decided(request_id=1, decision=DECISION)
 KEYS = {name: OwnKey(new_seed()).public for name in ("device", "device-1", "boss")}
 
@@ -69,7 +67,6 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (SUBMIT, {"client"}),
         (WORK, {"peer"}),
         (START, {"trainer"}),
-        (MEASURE, {"trainer"}),
         (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "operator"}),
         (ManifestQuery(request_id=1, model="m"), {"client", "trainer"}),
         (ChunkQuery(sha256="a" * 64, offset=0), set()),
@@ -95,7 +92,7 @@ def test_nodes_above_and_controllers_only_answer(keyring: Keyring) -> None:
     """With and without keys."""
     for rules in (permissions(keyring), permissions(None)):
         assert [bool(rules.refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [False] * 2
-        assert all(rules.refusal(source, message, None) for source in ("controller", "up") for message in (START, MEASURE, SUBMIT))  # type: ignore[arg-type]
+        assert all(rules.refusal(source, message, None) for source in ("controller", "up") for message in (START, SUBMIT))  # type: ignore[arg-type]
         assert not rules.refusal("up", Pong(sequence=1, nodes=()), None)
 
 

@@ -48,8 +48,6 @@ from drlctl.runtime.messages import (
     ManifestFound,
     ManifestQuery,
     MaskKeys,
-    Measure,
-    Measured,
     Membership,
     MembershipQuery,
     Message,
@@ -160,7 +158,6 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
         Membership(
             name="pi",
             tier="device",
-            settings=("topology.edge.cores=2",),
             allowed=(Holder(name="box", key="0a" * 32, roles=("edge",)),),
             above=(ServerPlace(key="0a" * 32, place=Place(port=7000)),),
         ),
@@ -172,8 +169,6 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (ResumeEpisode(seed=3, elapsed_s=2.5, client=1), []),
     (StartEpisode(seed=3, starts_in_s=0.5, controller="tcp://127.0.0.1:1"), []),
     (EpisodeStarted(seed=3), []),
-    (Measure(request_id=1, model="m", variant="fp32", start=0, stop=2, exit=None, repeats=3), []),
-    (Measured(request_id=1, tier_s=(0.1,), host_s=(0.01,)), []),
     (StatusQuery(request_id=1), []),
     (
         StatusReport(

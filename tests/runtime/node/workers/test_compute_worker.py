@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Leaving, local_id
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, MeasuredRun, Run, RunBatch, RunMeasure, Send
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
 WAIT_S = 30.0
@@ -143,16 +143,6 @@ def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: t
     worker.submit(batch(digits_model))
     assert woken.wait(WAIT_S)
     assert isinstance(worker.done.popleft(), ComputedBatch)
-
-
-def test_closing_ends_a_measurement(worker: ComputeWorker, digits_model: Path) -> None:
-    """Closing ends a measurement before all of its repetitions, with an error."""
-    many = RunMeasure(request_id=1, model="digits-cnn", variant="int8", start=0, stop=1, exit=None, repeats=10_000, pace_s=1.0)
-    worker.submit(many)
-    worker.close()
-    done = worker.perform(many)
-    assert isinstance(done, MeasuredRun)
-    assert (done.host_s, done.error) == ((), "the node is stopping")
 
 
 def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threading.Event) -> None:

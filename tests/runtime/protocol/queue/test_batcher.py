@@ -12,7 +12,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
-from tests.runtime.queue_simulation import KEY, Arrival, measure, run, simulate
+from tests.runtime.queue_simulation import KEY, Arrival, run, simulate
 
 OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
@@ -132,11 +132,11 @@ def test_full_batch_is_not_held() -> None:
 
 
 def test_nothing_is_held_while_other_work_waits() -> None:
-    """A job with another key, or a measurement, ends the waiting."""
+    """A job that cannot join the batch ends the waiting."""
     queue = make_queue(max_batch=3, max_hold_s=0.5)
     offer(queue, [("a", KEY)])
     assert start(queue) == []
-    queue.offer(measure(1), 9.0, math.inf, at_s=0.25, tenant="b")
+    queue.offer(run(1), 9.0, math.inf, at_s=0.25, tenant="b")
     assert start(queue, 0.25) == [0]
 
 

@@ -14,7 +14,7 @@ from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfi
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.queue.tenant_queue import TenantBacklog, TenantQueue
 from tests.runtime.fifo_queue import FifoQueue
-from tests.runtime.queue_simulation import KEY, Arrival, Fate, measure, run, simulate
+from tests.runtime.queue_simulation import KEY, Arrival, Fate, run, simulate
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")), admission=False)
@@ -28,7 +28,7 @@ def reason(refusal: Refusal | None) -> str | None:
 CREDITS = st.sampled_from([0.0, TenancyConfig().credit_s, 5.0])
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("offer"), SECONDS, st.one_of(st.just(math.inf), SECONDS), st.booleans()),
+        st.tuples(st.just("offer"), SECONDS, st.one_of(st.just(math.inf), SECONDS)),
         st.tuples(st.just("start"), SECONDS),
         st.tuples(st.just("finish"), SECONDS),
         st.tuples(st.just("clear"), SECONDS),
@@ -45,9 +45,9 @@ def test_one_tenant_is_first_come_first_served(steps: list[tuple[object, ...]], 
     for number, (kind, seconds, *rest) in enumerate(steps):
         assert isinstance(seconds, float)
         if kind == "offer":
-            left_s, timed = rest
+            (left_s,) = rest
             assert isinstance(left_s, float)
-            job = measure(number) if timed else run(number)
+            job = run(number)
             assert plain.offer(job, seconds, at_s + left_s) == (queue.offer(job, seconds, at_s + left_s, at_s=at_s) is None)
         elif kind == "start":
             job_or_none, expired = plain.start_next(at_s)
@@ -191,21 +191,6 @@ def test_expired_jobs_are_not_charged() -> None:
     assert queue.start_next(1.0) == ([run(3)], [run(1)])
 
 
-def test_measurements_do_not_block_other_tenants() -> None:
-    """Measurements of a tenant with little weight do not block other tenants."""
-    tenancy = TenancyConfig(tenants=(TenantConfig(name="work"), TenantConfig(name="measuring", weight=0.01, max_waiting=4)))
-    queue = TenantQueue(10, tenancy, BatchingConfig(max_batch=4, max_stretch_s=9.0), lambda key, rows: affine(rows))
-    for number in range(2):
-        queue.offer(measure(number), 1.0, math.inf, at_s=0.0, tenant="measuring")
-    for number in range(2, 5):
-        queue.offer(run(number), 1.0, math.inf, at_s=0.0, tenant="work", key=KEY)
-    starts = []
-    for at_s in range(3):
-        starts.append([job.request_id for job in queue.start_next(float(at_s))[0]])
-        queue.finished()
-    assert starts == [[0], [2, 3, 4], [1]]
-
-
 def test_clearing_begins_anew() -> None:
     """Clearing resets rate limits and shares, so that episodes are reproducible."""
     tenants = (TenantConfig(name="a", rate_s_per_s=0.1, burst_s=5.0), TenantConfig(name="b"))
@@ -225,16 +210,3 @@ def test_batches_need_their_cost() -> None:
     """Batching without a cost model is refused."""
     with pytest.raises(InvalidConfig, match="batch_s"):
         TenantQueue(10, batching=BatchingConfig(max_batch=2))
-
-
-def test_a_measurement_needs_room_only() -> None:
-    """Measurements are limited by the queue's size only."""
-    strict = TenantConfig(name="a", rate_requests_per_s=1e-6, burst_requests=1, rate_s_per_s=1e-6, burst_s=1.0, deadline_s=0.5)
-    queue = TenantQueue(2, TenancyConfig(tenants=(strict,)))
-    assert queue.offer(measure(1), 60.0, math.inf, at_s=0.0) is None
-    assert queue.start_next(0.0) == ([measure(1)], [])
-    queue.finished()
-    assert queue.offer(run(2), 0.1, math.inf, at_s=0.0) is None
-    assert reason(queue.offer(run(3), 0.1, math.inf, at_s=0.0)) == "rate"
-    assert queue.offer(measure(4), 60.0, math.inf, at_s=0.0) is None
-    assert reason(queue.offer(measure(5), 60.0, math.inf, at_s=0.0)) == "queue_full"

@@ -1,0 +1,93 @@
+"""The profile of a model on a site: its reference, at the speeds that the nodes have reported, corrected by one device's requests.
+
+Any device can report anything, so each figure is a median or a trimmed mean.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median, median_low
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.cost.speeds import profile_at_speeds
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, correct_speeds
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.profiling.profile import LinkProfile, Profile
+from drlctl.runtime.profiling.profiler import complete_reference
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+from drlctl.serving.controller.recorder import Recorded
+from drlctl.serving.generalist import measure_reference, within_profile
+
+LARGEST_INPUT_BYTES = 1 << 28
+
+
+def build_site_profile(model_dir: Path, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+    """`fit_to_requests` for the model in a folder, which runs on this host for some seconds.  Raises UnknownModel."""
+    reference = complete_reference(measure_reference(model_dir, description), model_dir, description.topology.device.filter)
+    return fit_to_requests(reference, description, requests)
+
+
+def fit_to_requests(reference: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+    """A reference profile with the machines, links, inputs and overheads that the requests of one device have met.
+
+    Some requests must have the speeds of the device and of an edge.  Without a cloud, the edge's speed stands in for that tier.
+    """
+    speeds = {}
+    memory_bytes = {}
+    for tier in TIERS:
+        if reached := [request for request in requests if tier in request.speeds]:
+            speeds[tier] = sorted((request.speeds[tier] for request in reached), key=lambda one: one.speed.slowdown)[len(reached) // 2]
+            memory_bytes[tier] = max(0, median_low(request.memory_bytes.get(tier, 0) for request in reached))
+    profile = profile_at_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
+    profile = correct_speeds(profile, within_profile(description, profile), [(one.observation, one.ended) for one in requests])
+    return replace(
+        _fit_links_and_overheads(profile, description, requests),
+        scenario=description.name,
+        machines={tier: replace(profile.machines[tier], emulated=description.topology.tier(tier).emulated) for tier in TIERS},
+        memory_bytes=memory_bytes,
+        has_cloud="cloud" in requests[-1].speeds or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
+        of_running_nodes=True,
+    )
+
+
+def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
+    """The examples get the sizes of the requests' pictures.  If most of those are pixels, none is decoded."""
+    files = profile.files
+    sizes = [min(size, LARGEST_INPUT_BYTES) for one in requests if (size := one.observation.file_bytes or one.observation.tensor_bytes)]
+    if files is None or not sizes:
+        return profile
+    if 2 * sum(bool(request.observation.tensor_bytes) for request in requests) > len(sizes):
+        files = files.slowed(dict.fromkeys(TIERS, 0.0))
+    rng = np.random.default_rng(0)
+    answers = profile.variants[profile.full_variant].correct
+    num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in answers.items()}
+    return replace(profile, files=replace(files, num_bytes=num_bytes))
+
+
+def _fit_links_and_overheads(profile: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+    """The overhead of a link is the time of a transfer that its rate and delay do not explain, for a request that had it to itself.
+
+    The usual overhead stays with too few requests, and on an emulated link, to which the simulators add the described jitter themselves.
+    """
+    answered = [request for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
+    unexplained_s = {"base_s": [request.ended.latency_s - sum(request.ended.parts_s) for request in answered]}
+    links = {}
+    real_links = []
+    for index, name in enumerate(("uplink", "wan")):
+        if views := [request.observation.links[index] for request in requests if request.observation.nodes[index + 1].reachable]:
+            rate = max(median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S)
+            links[name] = LinkProfile(rate_bytes_per_s=rate, delay_s=median(view.delay_s for view in views))
+        if getattr(description.topology, name).emulated:
+            continue
+        real_links.append(name)
+        for request in answered:
+            view = request.observation.links[index]
+            if request.ended.link_bytes[index] and not view.outstanding_bytes:
+                sending_s = (request.ended.link_bytes[index] + profile.result_bytes) / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+                unexplained_s.setdefault(f"{name}_s", []).append(request.ended.transfer_s[index] - sending_s - 2 * view.delay_s)
+    fitted_s = {name: max(0.0, median(times_s)) for name, times_s in unexplained_s.items() if len(times_s) >= FEWEST_SAMPLES}
+    return replace(profile, overheads=replace(profile.overheads, **fitted_s), real_links=tuple(real_links), **links)

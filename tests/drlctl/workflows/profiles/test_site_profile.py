@@ -1,0 +1,98 @@
+"""Tests of the profile that is made of a site's reported speeds and recorded requests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.speeds import TierSpeed
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.artifacts.manifest import PictureInput
+from drlctl.runtime.messages import Breakdown, Outcome, Speed
+from drlctl.runtime.profiling.profile import LinkProfile, Profile
+from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile
+from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.serving.controller.recorder import Recorded
+from drlctl.serving.generalist import within_profile
+from drlctl.serving.site.releases import ReleaseFolder
+from drlctl.workflows.profiles.site_profile import build_site_profile, fit_to_requests
+from tests.envs.profiles import make_observation
+from tests.runtime.protocol_helpers import tiny_manifest
+
+REFERENCE = manifest_profile(tiny_manifest())
+"""The model takes 31 ms on the host that built it."""
+LOCAL = load_scenario("local")
+
+
+def record_on_edge(compute_s: float = 0.062, **seen: object) -> Recorded:
+    """A request on a site without a cloud.  Its link has an overhead of 3 ms, and its device one of 5 ms."""
+    transfer_s = (10_000 + REFERENCE.result_bytes) / 2e5 + 2 * 0.04 + 0.003
+    parts = Breakdown(decision_s=0.005, compute_s=(0.0, compute_s, 0.0), transfer_s=(transfer_s, 0.0))
+    decision = REFERENCE.on_each_tier("fp32")[1]
+    outcome = Outcome(
+        request_id=1, status="ok", latency_s=parts.total_s(), deadline_s=2.0, decision=decision, breakdown=parts, link_bytes=(10_000, 0)
+    )
+    return Recorded(
+        at_s=0.0,
+        device="camera",
+        observation=make_observation(cloud__reachable=False, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04, **seen),
+        speeds={"device": TierSpeed(Speed((("fp32", 20.0),), decoding=5.0)), "edge": TierSpeed(Speed((("fp32", 2.0),)))},
+        memory_bytes={"device": 10**8, "edge": 10**9},
+        reason="policy",
+        digest="",
+        ended=ended_of(1, outcome),
+        cost=0.0,
+    )
+
+
+def test_two_machines_have_their_speeds_link_memory_and_overheads() -> None:
+    profile = fit_to_requests(REFERENCE, LOCAL, [record_on_edge()] * 12)
+    assert [profile.machines[tier].full_model_s for tier in ("device", "edge")] == pytest.approx([0.62, 0.062])
+    assert (profile.uplink, profile.has_cloud) == (LinkProfile(rate_bytes_per_s=2e5, delay_s=0.04), False)
+    assert profile.memory_bytes == {"device": 10**8, "edge": 10**9}
+    assert msgspec.structs.astuple(profile.overheads) == pytest.approx((0.005, 0.003, USUAL_OVERHEADS.wan_s))
+
+
+def test_requests_correct_a_speed_by_less_than_nodes_report_and_a_stall_does_not() -> None:
+    profile = fit_to_requests(REFERENCE, LOCAL, [record_on_edge(0.069)] * 11 + [record_on_edge(1.5)])
+    assert [profile.machines[tier].full_model_s for tier in ("device", "edge")] == pytest.approx([0.62, 0.069])
+
+
+@pytest.mark.parametrize("compute_s", [0.0, 1e9])
+def test_absurd_times_give_a_profile_that_can_be_read(compute_s: float) -> None:
+    profile = fit_to_requests(REFERENCE, LOCAL, [record_on_edge(compute_s)] * 12)
+    assert msgspec.json.decode(msgspec.json.encode(profile), type=Profile) == profile
+
+
+def test_pictures_have_the_recorded_size_and_their_decoding_gains_nothing_from_threads() -> None:
+    request = record_on_edge(file_bytes=300_000)
+    request.speeds["edge"] = TierSpeed(Speed((("fp32", 0.5),), speedup=2.0), num_cores=4)
+    profile = fit_to_requests(manifest_profile(replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))), LOCAL, [request])
+    assert profile.input_bytes == 300_000
+    assert profile.machines["edge"].cores.speedup == pytest.approx((2 + 31) / (2 + 15.5))
+
+
+def test_the_profile_of_an_emulated_site_says_so() -> None:
+    profile = fit_to_requests(REFERENCE, load_scenario("calm"), [record_on_edge()] * 12)
+    assert (profile.machines["edge"].emulated, profile.real_links) == (True, ())
+
+
+def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
+    folder = ReleaseFolder(tmp_path)
+    description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])
+    profile = build_site_profile(folder.model_dir(folder.add_model(digits_model)), description, [record_on_edge()])
+    assert list(profile.variants) == ["fp32", "int8"]
+    for info in profile.variants.values():
+        assert info.batch_fixed_fraction is not None
+        assert 0 < info.leakage[-1] < 1
+        assert info.exit_taken
+        codec = info.codecs["jpeg20"]
+        assert codec.encode_s["device"][0] == pytest.approx(5 * codec.encode_s["edge"][0])
+        assert codec.correct["test"][0][-1].count("1") < info.correct["test"][-1].count("1")
+    assert min(profile.lookup_s, profile.thumbnail_s, profile.edge_lookup_s_per_byte) > 0
+    decisions = build_cost_model(profile, within_profile(description, profile)).decisions
+    assert {decision.codec for decision in decisions} == {"identity", "int8", "jpeg20"}
