@@ -14,6 +14,7 @@ from typing import Any
 from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_factory, import_from_here
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
@@ -76,6 +77,11 @@ def find_factory(name: str) -> Callable[..., Any]:
     """The factory of a named rule, an agent, a class of the user or of an installed package.  Raises InvalidInput if there is none."""
     if name in HEURISTICS:
         return HEURISTICS[name]
+    if name.endswith(AGENT_SUFFIX):
+        require("train")
+        from drlctl.agents.wrappers.agent import load_agent
+
+        return load_agent(name)
     if ":" in name:
         return import_factory(name)
     for point in entry_points(group=GROUP, name=name):

@@ -27,11 +27,16 @@ Action = np.int64 | npt.NDArray[np.int64]
 """The index of a decision; int64 [2] with the index of a tau if a training job runs beside the requests."""
 
 
-def action_space(cost_model: CostModel) -> spaces.Discrete | spaces.MultiDiscrete:
-    """The action space of one request: its decision, and the job's tau if a training job runs beside the requests."""
-    if cost_model.job is None:
-        return spaces.Discrete(cost_model.num_decisions)
-    return spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
+def action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
+    """The action space of one request: its decision, and the job's tau if a training job runs beside the requests.
+
+    Stable-Baselines3 saves the space with an agent.  Its attribute `meaning` lets that file be a policy (agents/wrappers/agent.py).
+    """
+    space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
+    if cost_model.job is not None:
+        space = spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
+    vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
+    return space
 
 
 class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
@@ -129,7 +134,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._encoder = Encoder(cost_model)
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
-        self.action_space: spaces.Space[Any] = action_space(cost_model)
+        self.action_space: spaces.Space[Any] = action_space(cost_model, view)
         self._step: SystemStep | None = None
         self._features: Features | None = None
         self._early: tuple[Outcome, ...] = ()

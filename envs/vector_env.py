@@ -84,7 +84,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self._encoder = Encoder(self.cost_model)
         self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
-        self.single_action_space = action_space(self.cost_model)
+        self.single_action_space = action_space(self.cost_model, view)
         self.observation_space = batch_space(self.single_observation_space, num_envs)
         self.action_space = batch_space(self.single_action_space, num_envs)
         self._observation: FeatureDict = {}

@@ -219,7 +219,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02
-    """Time that a device waits for a controller's decision before it uses the fallback. With a bundle, it decides itself."""
+    """Time that a device waits for the decision of a class, an agent or an episode's client before it uses the fallback."""
     compute_power: ComputePower = ComputePower()
     """Power of the device's processor. Default: a Raspberry Pi 4."""
     radio_power: RadioPower = RadioPower()

@@ -31,6 +31,7 @@ class RequestEnv(OffloadWrapper):
         space: Any = env.single_observation_space
         self.single_observation_space = spaces.Dict(_for_requests(space.spaces)) if isinstance(space, spaces.Dict) else space
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
+        vars(self.single_action_space)["meaning"] = vars(env.single_action_space).get("meaning")
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
         self._tau_rows = np.full(self.num_envs, cost_model.job.default_row) if cost_model.job is not None else None

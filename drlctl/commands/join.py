@@ -50,6 +50,14 @@ def command(
     provider: ProviderOption = None,
     data: NodeDataOption = None,
     allow_network: AllowNetworkOption = None,
+    policies: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-policy",
+            help="Device only: a module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a policy. Its code"
+            " then runs here. May be repeated; '' allows none [default: none].",
+        ),
+    ] = None,
     train_on: TrainOnOption = None,
     folder: Annotated[
         Path | None,
@@ -70,6 +78,7 @@ def command(
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.training.data.allowed import DATASET
+    from drlctl.serving.choosers import allow_policy
     from drlctl.serving.site.folder import machine_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
     from drlctl.serving.site.tokens import decode_token
@@ -81,6 +90,7 @@ def command(
     folder = (folder or machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)
+    allowed = tuple(allow_policy(target) for target in policies or () if target)
     if service:
         services.check_systemd()
     machine = join(folder, decode_token(token), machine_name(name), controller) if token else read_machine(folder)
@@ -90,7 +100,9 @@ def command(
     given = replace(given, data=named_paths(filter(None, data)) if data else None, train_on=train_on)
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))
-    if allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
+    if policies:
+        given = replace(given, allowed_policies=allowed)
+    if policies or allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
         given = replace(given, code_dir=str(Path.cwd()))
     changed = replace(machine, options=machine.options.changed(given), controller_host=controller or machine.controller_host)
     node_config(folder, changed)

@@ -17,6 +17,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -31,6 +32,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
+from drlctl.serving.model_policy import REFUSAL
 
 PATIENCE_S = 120.0
 """A process that is silent for so long hangs.  That is enough to import torch on a small board."""
@@ -74,7 +76,7 @@ def find_allowed(chooser: str, allowed: Sequence[str]) -> str:
         if Path(target).name == name and name_chooser(target) == chooser:
             return target
     raise NotAllowed(
-        f"the policy {chooser} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
+        f"{REFUSAL} {chooser} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
     )
 
 
@@ -148,24 +150,33 @@ class ChooserProcess:
             self._receive(PATIENCE_S)
         except (NoDecision, OSError, EOFError) as exc:
             self._stop()
-            raise InvalidInput(f"the policy {target} does not start: {str(exc) or 'its process has ended'}") from exc
+            raise InvalidInput(f"{REFUSAL} {target} does not start: {str(exc) or 'its process has ended'}") from exc
 
     def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
         """Decide one request.  Raises TimeoutError if the chooser is late or still busy, InvalidDecision, and NoDecision."""
         try:
-            if self._is_busy:
-                if not self._connection.poll() and time.monotonic() - self._asked_at_s > PATIENCE_S:
-                    self._stop()
-                self._receive(0.0)  # nobody needs this late answer
-            self._connection.send((self.outcomes, observation, speeds))
-            self.outcomes.clear()
-            self._asked_at_s = time.monotonic()
+            self._ask(observation, speeds)
             return msgspec.convert(self._receive(self._budget_s), Decision)
         except (EOFError, ConnectionError):
             if time.monotonic() - self._asked_at_s > RESTART_S:
                 self._stop()
                 self._start()
             raise NoDecision("its process has ended, and starts again") from None
+
+    def follow(self, speeds: dict[Tier, TierSpeed]) -> None:
+        """Pass on the speeds of the tiers, and do not wait.  Raises if the chooser is busy or has ended."""
+        self._ask(None, speeds)
+
+    def _ask(self, observation: Observation | None, speeds: dict[Tier, TierSpeed]) -> None:
+        if self._is_busy:
+            waited_s = time.monotonic() - self._asked_at_s
+            if waited_s > PATIENCE_S and not self._connection.poll():
+                self._stop()
+            self._receive(max(0.0, self._budget_s - waited_s))  # nobody needs this answer
+        self._connection.send((self.outcomes, observation, speeds))
+        self.outcomes.clear()
+        self._asked_at_s = time.monotonic()
+        self._is_busy = True
 
     def _start(self) -> None:
         self._connection, theirs = Pipe()
@@ -208,8 +219,11 @@ def _serve(connection: Connection) -> None:
             if chooser is None:
                 chooser = Chooser(*message)
             else:
-                chooser.outcomes += message[0]
-                answer = msgspec.to_builtins(chooser.decide(*message[1:]), enc_hook=lambda number: number.item())
+                outcomes, observation, speeds = message
+                chooser.outcomes += outcomes
+                chooser.follow(speeds)
+                if observation is not None:
+                    answer = msgspec.to_builtins(chooser.decide(observation, speeds), enc_hook=lambda number: number.item())
         except InvalidDecision as exc:
             answer = InvalidDecision(str(exc))
         except Exception as exc:  # noqa: BLE001  # the node reports it
@@ -226,4 +240,5 @@ def _exit_with_parent() -> None:
 
 if __name__ == "__main__":
     threading.Thread(target=_exit_with_parent, daemon=True).start()
-    _serve(Connection(int(sys.argv[1])))
+    with suppress(EOFError, ConnectionError):  # the node has ended
+        _serve(Connection(int(sys.argv[1])))

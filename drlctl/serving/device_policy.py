@@ -27,7 +27,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import Decision, Observation, Outcome, Reason
+from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import manifest_profile
@@ -69,10 +69,20 @@ class RunningPolicy:
             with np.errstate(all="ignore"):  # policies check their results
                 decision, reason = self._choose(observation)
         except Exception as exc:  # noqa: BLE001  # whatever a policy raises, the request gets the fallback
-            reason = self._count_error(observation.model, exc)
+            reason = self._count_error(exc)
         else:
             self._errors.append("")
         return OwnDecision(decision, reason, time.perf_counter() - started_s)
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """Watch drift.  A chooser gets new speeds now, so that the next request need not wait for that."""
+        speeds = self.fallback.speeds
+        self.fallback.read(report, at_s)
+        if self._chooser is not None and self.fallback.speeds != speeds:
+            try:
+                self._chooser.follow(self.fallback.speeds)
+            except Exception as exc:  # noqa: BLE001  # the next decision tries it again
+                self._count_error(exc)
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
         """Keep an outcome for the chooser, which gets it before its next decision."""
@@ -90,8 +100,8 @@ class RunningPolicy:
             self._network = BundlePolicy(bundle.fitted(watch.cost_model))
         return self._network.decide(observation), "policy"
 
-    def _count_error(self, model: str, error: Exception) -> Reason:
-        text = f"the policy for {model} fails: {error}"[:MAX_ERROR_CHARS]
+    def _count_error(self, error: Exception) -> Reason:
+        text = f"the policy for {self.fallback.cost_model.model} fails: {error}"[:MAX_ERROR_CHARS]
         if not any(self._errors):
             log.warning("%s", text)
         self._errors.append(text)

@@ -13,6 +13,9 @@ from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
+REFUSAL = "the own policy"
+"""A device's error begins so if it may not or cannot run a chooser.  Waiting does not help then."""
+
 
 class ModelPolicy(NamedTuple):
     """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's network."""

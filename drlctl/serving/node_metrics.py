@@ -17,11 +17,8 @@ LIVE_S = 5.0
 """Time without a status after which the node counts as hung.  One is due each second."""
 EVENTS: dict[str, str] = {
     "drift": "The queue price decided in place of the device's policy, because machines or links differ from those of its training.",
-    "non_finite": "The same, because the policy's network gave a value that is not finite.",
-    "decision_timeouts": "The controller did not decide in time, and the fallback did.",
-    "controller_down": "The fallback decided at once, because the controller had been late several times in a row.",
-    "undelivered_controller": "The fallback decided, because there was no connection to the controller.",
-    "refused_decisions": "The fallback decided, because the controller refused to.",
+    "no_decision": "The same, because the policy raised an error, or its network gave a value that is not finite.",
+    "decision_timeouts": "A class, an agent or the client of an episode did not decide in time, and the fallback did.",
     "bad_decisions": "A decision could not be carried out, and was replaced.",
     "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was refused, and a policy's was replaced.",
     "loss_not_allowed": "A decision could have changed more answers than the owner allows, and was replaced.",

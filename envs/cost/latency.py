@@ -234,7 +234,7 @@ def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArra
     return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores("edge").load_factor
 
 
-def time_factor(model: CostModel, tier: Tier, row: _Columns | Inputs) -> FloatArray:
+def _time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
     """How many times as long a computation takes on a tier as the cost model says: on another machine, and with one thread."""
     return row["one" if tier == "cloud" else f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
 
@@ -248,13 +248,12 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     used = {name: flags > 0 for name, flags in uses_of(model).items()}
     one = row["one"]
     overheads = model.overheads
-    computing = {tier: column[f"{tier}_s"] * time_factor(model, tier, row) for tier in TIERS}
+    computing = {tier: column[f"{tier}_s"] * _time_factor(model, tier, row) for tier in TIERS}
     at_uplink = computing["device"]
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + computing["edge"]
     at_cloud = at_wan + column["wan_bytes"] * row["wan_pace"] + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
-    back = uses["uplink"] * (row["uplink_delay_s"] + model.result_bytes / model.uplink_down_bytes_per_s * one)
-    back = back + uses["wan"] * (row["wan_delay_s"] + model.result_bytes / model.wan_down_bytes_per_s * one)
+    uplink_back, wan_back = compute_returns_s(model, uses, row)
 
     return {
         "device_late": uses["device"] * row["device_backlog_s"],
@@ -262,8 +261,16 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
         "edge_late": used["edge"] * (fixed * row["edge_left"] - at_edge),
         "wan_late": used["wan"] * (fixed * row["wan_queue"] - at_wan),
         "cloud_late": used["wan"] * (fixed * row["cloud_left"] - at_cloud),
-        "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + back,
+        "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + (uplink_back + wan_back),
     }
+
+
+def compute_returns_s(model: CostModel, uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
+    """The times of the answer's way back on uplink and wan: [V, COLUMNS] each, or with Inputs [V, N]."""
+    return (
+        uses["uplink"] * (row["uplink_delay_s"] + model.result_bytes / model.uplink_down_bytes_per_s * row["one"]),
+        uses["wan"] * (row["wan_delay_s"] + model.result_bytes / model.wan_down_bytes_per_s * row["one"]),
+    )
 
 
 def uses_of(cost_model: CostModel) -> dict[str, FloatArray]:

@@ -42,13 +42,23 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, crowd_of, margin_of
-from drlctl.envs.cost.latency import COLUMNS, LINEAR, Inputs, file_terms, linear_terms, machine_factors, tensor_terms, time_factor, uses_of
+from drlctl.envs.cost.latency import (
+    COLUMNS,
+    LINEAR,
+    Inputs,
+    compute_returns_s,
+    file_terms,
+    linear_terms,
+    machine_factors,
+    tensor_terms,
+    uses_of,
+)
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.objective import is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.energy.model import request_energy_joules
 from drlctl.runtime.energy.radio import waking
-from drlctl.runtime.messages import TIERS, Observation
+from drlctl.runtime.messages import Observation
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -297,23 +307,27 @@ class Predictor:
         return Prediction(**{name: getattr(prediction, name)[0] for name in Prediction.__struct_fields__})
 
     def _components(self, timeline: Timeline) -> dict[str, FloatArray]:
-        """The fields of Prediction for exit paths, [V, N]."""
-        model = self.cost_model
-        inputs = timeline.inputs
-        compute = {f"{tier}_s": np.array(getattr(model, f"{tier}_s"))[:, None] * time_factor(model, tier, inputs) for tier in TIERS}
-        waits = np.diff(np.maximum.accumulate(timeline.late_s), axis=0, prepend=0.0)
-        uplink_s = 2 * inputs["uplink_delay_s"] + model.overheads.uplink_s + model.result_bytes / model.uplink_down_bytes_per_s
-        wan_s = 2 * inputs["wan_delay_s"] + model.overheads.wan_s + model.result_bytes / model.wan_down_bytes_per_s
+        """The fields of Prediction for exit paths, [V, N].
+
+        The parts are read from the matrix product.  Without waiting, a request reaches queue k at its backlog minus late(k), and is
+        there until it reaches the next queue that it uses.
+        """
+        uplink_back_s, wan_back_s = compute_returns_s(self.cost_model, self.uses, timeline.inputs)
+        reached_s = [timeline.latency_s - timeline.wait_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s]
+        for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
+            is_used = self.uses.get(queue, self.uses["wan"])
+            reached_s.insert(0, np.where(is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]))
+        parts_s = np.diff(np.maximum.accumulate(timeline.late_s) + reached_s, axis=0, prepend=0.0).clip(min=0.0)
         return {
             "latency_s": timeline.latency_s,
             "miss": timeline.miss,
             "energy_joules": self.quantities(timeline).energy_joules,
             "cost": timeline.cost,
-            "device_s": waits[0] + compute["device_s"],
-            "uplink_s": waits[1] + timeline["uplink_s"] + self.uses["uplink"] * uplink_s,
-            "edge_s": waits[2] + compute["edge_s"],
-            "wan_s": waits[3] + timeline["wan_s"] + self.uses["wan"] * wan_s,
-            "cloud_s": waits[4] + compute["cloud_s"],
+            "device_s": parts_s[0],
+            "uplink_s": parts_s[1] + uplink_back_s,
+            "edge_s": parts_s[2],
+            "wan_s": parts_s[3] + wan_back_s,
+            "cloud_s": parts_s[4],
             "wait_s": timeline.wait_s,
             "sending_s": timeline["uplink_s"],
             "imposed_s": timeline.imposed_s.sum(axis=0),

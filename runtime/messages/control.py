@@ -53,10 +53,8 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     seed: int
     starts_in_s: NotNegative
     """Time until the episode's time zero. The message skips emulated delays, so that all nodes have the same time zero."""
-    controller: str = ""
-    """Address of the controller that decides this client's requests; empty: the device's fallback decides."""
     decides: bool = False
-    """The client is its own controller: it receives each Observation, and answers with Decided on the same connection."""
+    """In place of the device's policy, the client receives each Observation, and answers with Decided on the same connection."""
     is_guest: bool = False
     """The nodes keep the caches that clients share, even if no other client is present."""
     client: int = 0

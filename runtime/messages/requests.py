@@ -14,7 +14,6 @@ from drlctl.runtime.messages.common import (
     DecidedBy,
     Fraction,
     NotNegative,
-    Reason,
     Reused,
     Status,
     Tier,
@@ -79,7 +78,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     model: str
     deadline_s: float
     decision: Decision | None = None
-    """The client's own decision; None: the device's policy decides, or its controller."""
+    """The client's own decision; None: the device's policy decides."""
     waited_s: float = 0.0
     """Time since the intended arrival, for open-loop clients that are late."""
     tenant: str = ""
@@ -109,16 +108,14 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Controller to device: the decision for an Observation."""
+    """The client of an episode to its device: the decision for an Observation."""
 
     request_id: int
     decision: Decision
-    decided_by: DecidedBy = "controller"
-    reason: Reason = "policy"
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Controller to device: there is no decision for this Observation, and the device's fallback decides."""
+    """The answer to a message that its receiver does not accept."""
 
     request_id: int
     message: str
@@ -228,7 +225,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     preprocess_s: float = 0.0
     """Checking the input before the decision."""
     decision_s: float = 0.0
-    """The decision: the time of the device's policy, or the wait for a controller."""
+    """The decision: the time of the device's policy, or the wait for the client."""
     queue_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Waiting for the compute worker, per tier."""
     compute_s: tuple[float, float, float] = (0.0, 0.0, 0.0)

@@ -77,6 +77,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
         if self.bundle and self.tier != "device":
             raise InvalidConfig(f"only a device takes --bundle; this node is the {self.tier}")
+        if self.allowed_policies and self.tier != "device":
+            raise InvalidConfig(f"only a device decides, and takes --allow-policy; this node is the {self.tier}")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
             raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.upstream and self.tier == "cloud":

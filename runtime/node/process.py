@@ -267,8 +267,7 @@ class NodeLoop:
             case events.DropModel(key=key):
                 del self._engines[key]
             case events.Connect():
-                for rejected in self._sockets.connect(instruction):
-                    self._handle(rejected)
+                self._sockets.connect(instruction)
             case events.CopyCache():
                 self._copier.submit(instruction)
             case events.CutOff(peer=peer):

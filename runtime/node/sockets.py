@@ -58,22 +58,16 @@ class NodeSockets:
             self.poller.remove(endpoint)
         dealer.close()
 
-    def connect(self, connect: Connect) -> list[Rejected]:
-        """Perform a Connect. An edge or controller without a valid address never answers; the result has one event for each controller."""
-        known = {address for source, address in self._dealers if source == connect.target}
+    def connect(self, connect: Connect) -> None:
+        """Perform a Connect. An edge without a valid address never answers."""
+        known = {address for source, address in self._dealers if source == "up"}
         for address in known - connect.addresses:
-            self._remove(connect.target, address)
-        rejected = []
+            self._remove("up", address)
         for address in connect.addresses - known:
             try:
-                if connect.target == "controller":
-                    self._permissions.check_controller(address.decode())
-                self.add(connect.target, address)
+                self.add("up", address)
             except InvalidConfig as exc:
-                log.warning("cannot connect to %s: %s", "an edge" if connect.target == "up" else "the controller", exc)
-                if connect.target == "controller":
-                    rejected.append(Rejected(reason=str(exc), at_s=time.perf_counter()))
-        return rejected
+                log.warning("cannot connect to an edge: %s", exc)
 
     def close(self) -> None:
         """Close all sockets."""

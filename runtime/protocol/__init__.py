@@ -2,7 +2,7 @@
 
     client --Submit--> device --Work--> edge --Work--> cloud
            <-Outcome--        <-Result--     <-Result--
-                          \\--Observation--> controller, which answers Decided or Refused
+                          \\--Observation--> policy, or the client of an episode, which answers Decided
 
 Each takes events, which carry the time, and returns instructions. runtime/node/process.py performs the instructions.
 """

@@ -10,8 +10,6 @@ MAX_CLIENTS = 1024
 """Most clients. Each connection is a new client; the one that has been silent for longest is removed first."""
 NUM_NUMBERS = 4 * MAX_CLIENTS
 """Numbers are assigned in turn, so that all requests of a removed client have ended before its number is used again."""
-MAX_CONTROLLERS = 64
-"""Most controllers: a device has a socket for each."""
 PRESENT_S = 10.0
 """A client counts as present for this long after each request."""
 
@@ -29,10 +27,9 @@ class KnownClient:
     """Time of its last request in the current episode."""
     epoch_s: float = 0.0
     """Time zero of its episode."""
-    controller: bytes | None = None
-    """Address of the controller for its requests; None: the device's own controller."""
+    has_episode: bool = False
     decides: bool = False
-    """Whether it is asked for the decisions of its requests, in place of a controller."""
+    """Whether it is asked for the decisions of its requests."""
 
 
 class Clients:
@@ -66,12 +63,6 @@ class Clients:
     def is_alone(self, client: KnownClient, at_s: float) -> bool:
         """Whether no other client is present."""
         return all(other is client or at_s - other.asked_at_s > PRESENT_S for other in self._by_name.values())
-
-    @property
-    def controllers(self) -> list[bytes]:
-        """Addresses of the controllers in clients' episodes, at most MAX_CONTROLLERS, those of the latest clients."""
-        named = dict.fromkeys(client.controller for client in reversed(self._by_name.values()) if client.controller)
-        return list(named)[:MAX_CONTROLLERS]
 
     def _add(self, name: tuple[bytes, int]) -> KnownClient:
         if len(self._by_name) == MAX_CLIENTS:

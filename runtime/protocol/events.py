@@ -310,10 +310,9 @@ class CancelLoad(msgspec.Struct, frozen=True, kw_only=True):
 class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Keep a release for the node's next start."""
 
-    ref: ReleaseRef | None
+    ref: ReleaseRef
     restarts: bool = False
     """Whether the node then starts again, to get the configuration of this release."""
-    """None: the node has none any more."""
 
 
 class DropModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -323,9 +322,8 @@ class DropModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Connect(msgspec.Struct, frozen=True, kw_only=True):
-    """Connect to the edges, or the controllers, at these addresses, and disconnect from all others of them."""
+    """Connect to the edges at these addresses, and disconnect from all others."""
 
-    target: Literal["up", "controller"]
     addresses: frozenset[bytes]
 
 

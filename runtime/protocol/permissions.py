@@ -77,7 +77,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 _ALSO_FROM_ABOVE = frozenset((FitInvite, FitStop, *_PARTS))
 """A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
-_OF_CONTROLLERS = frozenset((Decided, Refused, Rollout))
+_OF_CONTROLLERS = frozenset((Refused, Rollout))
 
 
 class Permissions:
@@ -98,13 +98,6 @@ class Permissions:
             self._logged.add(reason)
             log.warning("refused a message: %s", reason)
         return reason
-
-    def check_controller(self, address: str) -> None:
-        """Raise InvalidConfig unless clients may let the controller at this address decide their requests."""
-        key = split_address(address)[1]
-        holder = self._keyring.holder(curve_key(key)) if self._keyring is not None and key else None
-        if self._keyring is not None and (holder is None or "controller" not in holder.roles):
-            raise InvalidConfig(f"no key with the role controller belongs to {address!r}: see `drlctl keys allow`")
 
     def _refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         if source == "controller":

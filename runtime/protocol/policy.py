@@ -18,12 +18,9 @@ class Fallback(Protocol):
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
         """Predict with the speeds of these nodes, if the rule's cost model is made for that. It is quick if they have not changed."""
 
-    def read(self, report: DeviceReport, at_s: float) -> None:
-        """Compare the rule's predictions with a report."""
-
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """The result of that comparison so far."""
+        """How far the rule's predictions have lately been off."""
 
 
 class OwnDecision(NamedTuple):
@@ -50,6 +47,9 @@ class DevicePolicy(Protocol):
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """Take in the speeds in a report, and compare its requests with their predictions."""
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
         """Take in the outcome of the request whose observation had this id. Raises nothing."""

@@ -11,7 +11,6 @@ from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.messages import (
     Decision,
-    DeviceReport,
     EpisodeStarted,
     Message,
     NodeTelemetry,
@@ -90,9 +89,6 @@ class FixedFallback:
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
         return None
 
-    def read(self, report: DeviceReport, at_s: float) -> None:
-        return None
-
 
 def server_of(
     identity: Identity,
@@ -151,6 +147,7 @@ def make_device(
     upstream: bool = True,
     fallback: Decide | None = None,
     controller: bool = False,
+    asks: bool = False,
     policy: DevicePolicy | None = None,
     max_in_flight: int = 4,
     radio_power: RadioPower | None = None,
@@ -172,6 +169,8 @@ def make_device(
     )
     if upstream:
         hear_from_above(device, 0.6)
+    if asks:
+        device.node.clients.find(b"client", 0).decides = True
     return device
 
 

@@ -20,7 +20,6 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.protocol_helpers import (
-    CONTROLLER,
     LOGITS,
     decision,
     device_of,
@@ -51,7 +50,7 @@ def caching_device(
     *,
     filter: FilterConfig | None = None,
     manifest: Manifest | None = None,
-    controller: bool = False,
+    asks: bool = False,
 ) -> DeviceMachine:
     device = device_of(
         make_identity("device"),
@@ -61,11 +60,12 @@ def caching_device(
         decision_budget_s=0.02,
         compute_power=POWER,
         radio_power=RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
-        controller=CONTROLLER.decode() if controller else "",
         cache=cache,
         streams=Streams(filter) if filter is not None else None,
     )
     hear_from_above(device, 0.6)
+    if asks:
+        device.node.clients.find(b"client", 0).decides = True
     return device
 
 

@@ -54,7 +54,8 @@ class Candidate:
         self.name = f"release {self.number}"
         before = present.release.versions
         after = loaded.release.versions
-        self.has_new_models = not after.items() <= before.items()
+        self.needs_fetching = not after.items() <= before.items() or any(policy.chooser for policy in loaded.policies.values())
+        """Whether nodes may need long to make it ready, or may refuse it."""
         self._tested: dict[str, RequestComparer] = {}
         """The models whose requests can show a difference, each with the prices of its present policy."""
         for model, new in loaded.policies.items():

@@ -37,6 +37,7 @@ from drlctl.serving.controller.recorder import Recorded, Recorder
 from drlctl.serving.controller.roster import ReportingDevice, Roster, Sender
 from drlctl.serving.controller.trial import TrialState, Verdict
 from drlctl.serving.drift import MAX_DRIFT
+from drlctl.serving.model_policy import REFUSAL
 from drlctl.serving.site.releases import NUM_KEPT, RolloutState, Way
 
 SILENT_S = 10.0
@@ -187,6 +188,10 @@ class Supervisor:
                 self._conclude(candidate, candidate.trial.verdict)
         elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.way == "back"):
             self._begin(candidate)
+        else:
+            refusing = [device for device in self.devices.values() if device.report.release.error.startswith(REFUSAL)]
+            if refusing and 2 * len(refusing) >= len(self.devices) and refusing[0].report.release.present == self.loaded.release.number:
+                self._end(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}", "warning")
 
     def _tell_drift(self, device: ReportingDevice, before: Sequence[Drift]) -> None:
         beyond = {(drift.model, drift.part) for drift in before if drift.is_beyond_limit}
@@ -246,7 +251,7 @@ class Supervisor:
         if candidate.number == self.loaded.release.number:
             return
         self._candidate = candidate
-        if candidate.trial is None and candidate.has_new_models:
+        if candidate.trial is None and candidate.needs_fetching:
             self.holdings.begin_waiting()
             self._tell("a candidate is being fetched", "release", candidate.name)
         elif candidate.trial is None:

@@ -50,6 +50,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     networks: tuple[str, ...] | None = None
     train_on: str | None = None
     """These three are as in TrainingAccess."""
+    allowed_policies: tuple[str, ...] | None = None
+    """As in NodeConfig."""
     code_dir: str | None = None
     """The folder in which the operator has allowed code.  A service imports it from there too."""
 

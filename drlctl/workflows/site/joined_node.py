@@ -70,6 +70,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
         controller=machine.controller,
         store_dir=str(folder / "files"),
+        allowed_policies=options.allowed_policies or (),
         training=TrainingAccess(
             networks=options.networks or (),
             data=options.data or {},

@@ -11,8 +11,6 @@ from drlctl.envs.workload import draw_requests
 from drlctl.runtime.messages import Decided, Decision, StartEpisode, Submit
 from drlctl.runtime.node.device.machine import DeviceMachine
 
-CONTROLLER = b"the simulator"
-
 
 class DeviceClient:
     """Sends the requests of one device, and their decisions, to that device."""
@@ -33,7 +31,7 @@ class DeviceClient:
 
     def plan(self, zero_s: float) -> None:
         """Schedule the start of the episode, with time zero at `zero_s`, and all its requests."""
-        start = StartEpisode(seed=self._seed, starts_in_s=PREPARE_S, controller=CONTROLLER.decode())
+        start = StartEpisode(seed=self._seed, starts_in_s=PREPARE_S, decides=True)
         self._clock.at(zero_s - PREPARE_S, self.device.receive, "down", b"client", start)
         for request_id, at_s in enumerate(self.requests.arrival_s.tolist()):
             self._clock.at(zero_s + at_s, self._submit, request_id)
@@ -43,7 +41,7 @@ class DeviceClient:
         self.inputs[request_id].decision = decision
         answer = Decided(request_id=request_id, decision=decision)
         at_s = self._clock.now_s + self._constants.profile.overheads.base_s
-        self._clock.at(at_s, self.device.receive, "controller", CONTROLLER, answer)
+        self._clock.at(at_s, self.device.receive, "down", b"client", answer)
 
     def _submit(self, request_id: int) -> None:
         scenario = self._constants.scenario

@@ -67,7 +67,7 @@ class SimulatedNode(VirtualNode):
         self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
         """Target and peer of a Send -> the node that receives it, and the source and peer that it sees."""
         self.client: Callable[[Send], None] | None = None
-        """Receives a device's messages to its client and controller."""
+        """Receives a device's messages to its client."""
         self.interrupt: Callable[[float], None] | None = None
         """Called at the start of each run with the time of its end, to pause a training job."""
         self._worker = worker
@@ -103,7 +103,7 @@ class SimulatedNode(VirtualNode):
             case events.RestartLinks():
                 self.links.restart(instruction)
             case events.Connect():
-                pass  # an episode has one controller
+                pass  # all edges are connected
             case events.Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {instruction.details}")
             case events.Note():

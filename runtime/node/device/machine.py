@@ -123,7 +123,7 @@ class DeviceMachine:
             case Inspected():
                 return self._on_inspected(event)
             case Undelivered(target="controller"):
-                return self.decider.on_missed(event.request_id, "undelivered_controller") if event.request_id >= 0 else []
+                return []
             case ConnectionChanged(source="controller"):
                 self.decider.on_connection(event)
                 return self.node.handle(event)
@@ -149,10 +149,10 @@ class DeviceMachine:
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case "down", Submit() as submit:
                 return self._on_submit(event, submit)
-            case "down" | "controller", messages.Decided() | messages.Refused() as answer:
-                return self.decider.on_answer(event, answer)
+            case "down", messages.Decided() as answer:
+                return self.decider.on_answer(event.peer, answer)
             case "controller", messages.Rollout() as rollout:
-                return self.decider.on_rollout(event, rollout)
+                return self.node.releases.on_rollout(rollout, event.at_s)
             case "down", messages.ManifestQuery() as query:
                 return [self._answer_manifest_query(event.peer, query)]
             case "down", StartEpisode() as start:
@@ -197,11 +197,12 @@ class DeviceMachine:
     # ------------------------------------------------------------ a request, step by step
 
     def _on_submit(self, event: Received, submit: Submit) -> Effects:
-        request_id = local_id(self.node.clients.asking(event.peer, 0, event.at_s).number, submit.request_id)
+        client = self.node.clients.asking(event.peer, 0, event.at_s)
+        request_id = local_id(client.number, submit.request_id)
         if request_id in self.requests:
             self.node.counters["duplicates"] += 1
             return []
-        assigned = self.decider.policies.assign(submit.model, submit.version)
+        assigned = self.decider.policies.assign(submit.model, submit.version, takes_turns=not client.has_episode)
         refusal = self.intake.refusal(submit, event.payload, assigned)
         if refusal is None or refusal[0] == "overload":
             self.observer.arrived(event.at_s)
@@ -233,7 +234,7 @@ class DeviceMachine:
         return [self._answer(request, "ok", "", event.at_s, last, last.outputs if request.submit.with_output else NO_PAYLOAD)]
 
     def _decide(self, request: DeviceRequest, at_s: float) -> Effects:
-        """Get a decision. The request continues in `_carry_out`: at once, or when a controller has answered."""
+        """Get a decision. The request continues in `_carry_out`: at once, or when the client has answered."""
         if request.submit.decision is not None:
             request.asked_at_s = at_s
             self.observer.routes.choose_unseen(request, at_s)
@@ -358,7 +359,8 @@ class DeviceMachine:
 
     def _on_start_episode(self, event: Received, start: StartEpisode) -> Effects:
         client = self.node.clients.find(event.peer, start.client)
-        connect = self.decider.use_controller(client, start)
+        client.has_episode = True
+        client.decides = start.decides
         dropped = [request for request_id, request in self.requests.items() if client_of(request_id) == client.number]
         failures = [self._answer(request, "peer_lost", "dropped: a new episode begins", event.at_s) for request in dropped]
         if self.intake.streams is not None:
@@ -367,7 +369,7 @@ class DeviceMachine:
         if is_reset:
             self.observer.reset()
             self.outcomes.restart()
-        return [connect, *failures, *started]
+        return [*failures, *started]
 
     def _check_idle(self, at_s: float) -> None:
         if self._used_at_s is None or self.requests or self.job.view(at_s) is not None:

@@ -33,9 +33,12 @@ class Policies:
         self._counted: tuple[object, int] = (None, 0)
         """A candidate with a turn of its trial, and the requests that this turn has had."""
 
-    def assign(self, model: str, version: str) -> Assigned | None:
-        """What the next request gets; None if the device does not serve this model in this version. `version`: empty for any."""
-        due, turn = self._due()
+    def assign(self, model: str, version: str, *, takes_turns: bool = True) -> Assigned | None:
+        """What the next request gets; None if the device does not serve this model in this version.
+
+        `version`: empty for any. Without `takes_turns`, the request is no part of a trial.
+        """
+        due, turn = self._due() if takes_turns else (self._releases.present, None)
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)

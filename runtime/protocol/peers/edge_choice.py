@@ -138,7 +138,7 @@ class EdgeChoice:
         self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)
         before = self._trusted()
         self._peers.by_name = {address: self._checked(self._row(address)) for address in self._wanted()}
-        out: list[Instruction] = [Connect(target="up", addresses=self._trusted())] if self._trusted() != before else []
+        out: list[Instruction] = [Connect(addresses=self._trusted())] if self._trusted() != before else []
         for edge in self._peers.by_name.values():
             reason = self._refusal(edge)
             if reason and (edge.name, reason) not in self._noted and len(self._noted) < MAX_NOTED:

@@ -12,16 +12,7 @@ FAILURES_S = 10.0
 """Shortest time between two lines about failed requests."""
 CALM_S = 5.0
 """Time without a refusal after which an overload is over."""
-FALLBACK_REASONS = (
-    "drift",
-    "non_finite",
-    "no_decision",
-    "bad_decisions",
-    "controller_down",
-    "decision_timeouts",
-    "undelivered_controller",
-    "refused_decisions",
-)
+FALLBACK_REASONS = ("drift", "no_decision", "bad_decisions", "decision_timeouts")
 """Counters that say why the fallback decided."""
 
 
@@ -81,7 +72,7 @@ class StateNotes:
         num_requests = new.pop("requests", 0)
         if not self._falls_back and 2 * num_fallbacks > num_requests:
             self._falls_back = True
-            return [Note(text="the fallback decides", details=new or {"reason": "there is no controller"}, level="warning")]
+            return [Note(text="the fallback decides", details=new or {"reason": "there is no policy"}, level="warning")]
         if self._falls_back and num_requests and not num_fallbacks:
             self._falls_back = False
             return [Note(text="the fallback no longer decides")]

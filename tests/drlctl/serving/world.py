@@ -162,7 +162,7 @@ class World:
             ended, origins = zip(*(self._request(seen) for _ in range(5)), strict=True)
             report = replace(empty, ended=ended, origins=origins, release=self.releases.view)
             for policy in self.policies.held:
-                policy.fallback.read(report, self.now_s)
+                policy.read(report, self.now_s)
             self._send(replace(report, drift=self.policies.present[seen.model].fallback.drift))
             every += ended
         return every

@@ -499,3 +499,14 @@ def test_the_untuned_price_of_an_overloaded_device_falls(load: float, charged: f
         timeline = predictor.run(raw)
         prices.append(predictor.cost_with_queues(timeline)[fastest, 0] - timeline.cost[fastest, 0])
     assert prices[0] == pytest.approx(charged * prices[1])
+
+
+@pytest.mark.parametrize("size", [{"file_bytes": 100}, {"file_bytes": 1_000_000}, {"tensor_bytes": 600_000}], ids=str)
+def test_the_parts_follow_the_size_of_the_picture_and_add_up_to_the_latency(size: dict[str, int]) -> None:
+    model = build_cost_model(with_files(make_profile()), make_fixed_scenario())
+    idle = msgspec.structs.replace(make_observation(), **size)
+    parts = Predictor(model).predict_one(idle)
+    assert BASE_S + parts.device_s + parts.uplink_s + parts.edge_s + parts.wan_s + parts.cloud_s == pytest.approx(parts.latency_s)
+    for name in ("device_s", "edge_s", "cloud_s"):
+        change_s = model.per_file_byte[name] * (idle.file_bytes - model.files.mean_bytes) if idle.file_bytes else -model.decoding_s[name]
+        assert getattr(parts, name) == pytest.approx(getattr(model, name) + change_s, abs=1e-9)

@@ -1,4 +1,4 @@
-"""A device, two edges, a cloud and a controller in virtual time, over a network that loses, delays and reorders their messages.
+"""A device, two edges, a cloud and a client in virtual time, over a network that loses, delays and reorders their messages.
 
 The nodes are the real state machines. Processes can be killed, frozen and started again, and links can be cut. Everything follows from one
 seed. Connections are like those of libzmq: each start of a node gives it another id, a message to a dead process is refused at once,
@@ -15,13 +15,13 @@ import msgspec
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
-from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Refused, Submit
+from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, Submit
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Connect, Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
 from tests.runtime.faults import machines
-from tests.runtime.faults.machines import CONTROLLER, Worker
+from tests.runtime.faults.machines import Worker
 from tests.runtime.protocol_helpers import decision, image
 
 CLIENT = b"client"
@@ -67,7 +67,7 @@ class Process(VirtualNode):
         if isinstance(instruction, Send):
             self._network.send(self, instruction)
             return
-        if isinstance(instruction, Connect) and instruction.target == "up":
+        if isinstance(instruction, Connect):
             self.edges = [address.decode() for address in instruction.addresses]
         takes_s = self._network.rng.uniform(0.001, 0.05) if isinstance(instruction, Run | RunBatch) else 0.001
         done = self._worker.perform(instruction, self._clock.now_s + takes_s)
@@ -95,8 +95,8 @@ class Network:
         """Share of the messages between nodes that are lost."""
         self.cut: set[frozenset[str]] = set()
         """Pairs of nodes without a link."""
-        self.controller_s: float | None = 0.002
-        """Time that the controller takes; None while it is dead."""
+        self.deciding_s: float | None = 0.002
+        """Time that the client takes to decide; None while it does not."""
         self.sent: dict[int, tuple[float, Submit, Process]] = {}
         self.outcomes: defaultdict[int, list[tuple[float, Outcome]]] = defaultdict(list)
         self._numbers: defaultdict[str, int] = defaultdict(int)
@@ -139,16 +139,18 @@ class Network:
         """Send a request from the client to the device, over a reliable link."""
         message = Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given)
         device = self.processes[DEVICE]
+        device.machine.node.clients.find(CLIENT, 0).decides = True
         self.sent[request_id] = self.clock.now_s, message, device
         self._deliver(device, "down", CLIENT, to_frames(message, [image()]))
 
     def send(self, sender: Process, send: Send) -> None:
         """Deliver a message of a node later, or refuse it at once like a socket without a connection."""
         if send.target == "controller":
-            self._ask_controller(sender, send)
             return
         if send.peer == CLIENT:
             outcome = unseal(send.frames)[0]
+            if isinstance(outcome, Observation):
+                self._decide(sender, outcome)
             if isinstance(outcome, Outcome) and sender.alive:
                 self.outcomes[outcome.request_id].append((self.clock.now_s, outcome))
             return
@@ -174,12 +176,9 @@ class Network:
         event = Undelivered(target=send.target, request_id=send.request_id, at_s=self.clock.now_s)
         self.clock.at(self.clock.now_s, sender.handle, event)
 
-    def _ask_controller(self, sender: Process, send: Send) -> None:
-        observation = unseal(send.frames)[0]
-        if self.controller_s is None:
-            self._refuse(sender, send)
-        elif isinstance(observation, Observation):
-            answer: Message = Decided(request_id=observation.request_id, decision=self.rng.choice(DECISIONS))
+    def _decide(self, sender: Process, observation: Observation) -> None:
+        if self.deciding_s is not None:
+            answer = Decided(request_id=observation.request_id, decision=self.rng.choice(DECISIONS))
             if self.rng.random() < 0.1:
-                answer = Refused(request_id=observation.request_id, message="no decision")
-            self.clock.at(self.clock.now_s + self.controller_s, self._deliver, sender, "controller", CONTROLLER, to_frames(answer))
+                answer = Decided(request_id=observation.request_id, decision=decision((0, 99)))
+            self.clock.at(self.clock.now_s + self.deciding_s, self._deliver, sender, "down", CLIENT, to_frames(answer))

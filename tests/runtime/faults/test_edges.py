@@ -136,7 +136,7 @@ def test_the_first_request_after_a_pause_waits_for_only_one_silent_edge() -> Non
     network = Edges(0)
     network.wait(40)
     network.cut |= {frozenset({DEVICE, EDGE}), frozenset({DEVICE, OTHER})}
-    network.controller_s = None
+    network.deciding_s = None
     device = network.processes[DEVICE].machine
     device.decider.fallback = FixedFallback(lambda seen: decision((0, 3) if seen.nodes[1].reachable else (3, 3)))
     network.submit(1, None, 1.9 * patience_s(device.node.peers.up.heartbeat, device.node.peers.up.estimate))

@@ -20,7 +20,7 @@ def break_something(network: Network) -> None:
     clock, rng = network.clock, network.rng
     end_s = clock.now_s + rng.choice([0.05, 0.2, LONGEST_FAULT_S])
     name = rng.choice(list(MAKERS))
-    match rng.choice(["kill", "kill", "freeze", "cut", "loss", "controller"]):
+    match rng.choice(["kill", "kill", "freeze", "cut", "loss", "late client"]):
         case "kill" if network.processes[name].alive:
             network.kill(name)
             clock.at(end_s, network.start, name)
@@ -34,9 +34,9 @@ def break_something(network: Network) -> None:
         case "loss":
             network.loss = rng.choice([0.05, 0.5])
             clock.at(end_s, setattr, network, "loss", 0.0)
-        case "controller":
-            network.controller_s = rng.choice([None, 0.019, 0.021, 5.0])
-            clock.at(end_s, setattr, network, "controller_s", 0.002)
+        case "late client":
+            network.deciding_s = rng.choice([None, 0.019, 0.021, 5.0])
+            clock.at(end_s, setattr, network, "deciding_s", 0.002)
 
 
 def simulate(seed: int) -> Network:

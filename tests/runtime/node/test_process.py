@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import Decision, EpisodeStarted, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
+from drlctl.runtime.messages import Decision, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.policy import PolicyStore
@@ -89,22 +89,6 @@ def hear(router: Router, kind: type[Message]) -> tuple[bytes, Message]:
 
     wait_until(come, f"a {kind.__name__}")
     return messages[-1]
-
-
-def begin(session: Session, controller: str) -> None:
-    session.send(StartEpisode(seed=1, starts_in_s=0.0, controller=controller))
-    received = session.receive(DEADLINE_S)
-    assert received is not None
-    assert isinstance(received[0], EpisodeStarted)
-
-
-def test_an_invalid_controller_address_means_fallback(digits_model: Path, images: np.ndarray, context: Context) -> None:
-    """With an invalid controller address in an episode, the device uses its fallback."""
-    with serving(config(digits_model)) as node, Session(context, node.address) as session:
-        begin(session, "garbage")
-        outcome = session.infer("digits-cnn", images[0], DEADLINE_S)
-        assert (outcome.status, outcome.decided_by) == ("ok", "fallback")
-        assert session.status().counters["malformed"] == 1
 
 
 def test_a_closed_socket_has_no_messages(context: Context, outside: Router) -> None:

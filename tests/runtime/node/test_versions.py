@@ -44,9 +44,9 @@ def test_work_of_another_version_is_refused(tier: Tier, cuts: tuple[int, int]) -
 
 
 def test_nodes_send_their_version() -> None:
-    device = make_device(controller=True)
+    device = make_device(asks=True)
     (up,) = sent(device.handle(submit(1, 1.0, ON_EDGE)), "up")
-    (observation,) = sent(device.handle(submit(2, 1.0)), "controller")
+    (observation,) = sent(device.handle(submit(2, 1.0)), "down")
     (further,) = sent(make_node().handle(work(1, 1.0, (0, 0), 0)), "up")
     assert [getattr(message, "version", "") for message in (up, observation, further)] == [OWN] * 3
     assert device.node.telemetry(1.0)[0].versions == {"tiny": OWN}
@@ -56,9 +56,9 @@ def test_nodes_send_their_version() -> None:
     ("edge", "cloud", "reachable"), [(OWN, OWN, [True, True]), (OWN, OTHER, [True, False]), (OTHER, OWN, [False, False])]
 )
 def test_policies_see_another_version_as_unreachable(edge: str, cloud: str, reachable: list[bool]) -> None:
-    device = make_device(controller=True)
+    device = make_device(asks=True)
     hear(device, {"edge": edge, "cloud": cloud})
-    (observation,) = sent(device.handle(submit(1, 1.0)), "controller")
+    (observation,) = sent(device.handle(submit(1, 1.0)), "down")
     assert isinstance(observation, Observation)
     assert [node.reachable for node in observation.nodes[1:]] == reachable
 
@@ -103,11 +103,11 @@ def test_a_client_of_another_version_is_refused() -> None:
 
 def test_a_decision_for_another_model_is_refused() -> None:
     """Although the device has that model, because the answer would get the wrong class names.  The fallback replaces a controller."""
-    device = make_device(controller=True)
+    device = make_device(asks=True)
     device.node.models.use([device.node.models.find("tiny"), HostedModel("second", replace(tiny_manifest(), model="second"), "2")])
     foreign = replace(decision((3, 3)), model="second")
     answer = refusal(device.handle(submit(1, 1.0, foreign)))
     assert (answer.status, answer.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")
     device.handle(submit(2, 1.0))
-    (run,) = runs(device.handle(received(Decided(request_id=2, decision=foreign), at_s=1.001, source="controller")))
+    (run,) = runs(device.handle(received(Decided(request_id=2, decision=foreign), at_s=1.001)))
     assert run.model == "tiny"

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.messages import (
     Ack,
-    Decided,
     EpisodeStarted,
     Failure,
     Outcome,
@@ -18,11 +17,10 @@ from drlctl.runtime.messages import (
     Span,
     StartEpisode,
     Work,
-    request_id_of,
 )
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.clients import MAX_CLIENTS, MAX_CONTROLLERS, PRESENT_S, Clients
-from drlctl.runtime.protocol.events import Connect, Event, Instruction, Received, RestartLinks, Send
+from drlctl.runtime.protocol.clients import MAX_CLIENTS, PRESENT_S, Clients
+from drlctl.runtime.protocol.events import Event, Instruction, Received, RestartLinks, Send
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,
@@ -46,8 +44,8 @@ def messages_to(out: list[Instruction], peer: bytes) -> list[object]:
     return list(sent([item for item in out if isinstance(item, Send) and item.peer == peer], "down"))
 
 
-def start(peer: bytes, at_s: float, seed: int = 1, controller: str = "") -> Received:
-    return received(StartEpisode(seed=seed, starts_in_s=0.5, controller=controller), at_s=at_s, peer=peer)
+def start(peer: bytes, at_s: float, seed: int = 1, decides: bool = False) -> Received:
+    return received(StartEpisode(seed=seed, starts_in_s=0.5, decides=decides), at_s=at_s, peer=peer)
 
 
 def passed_up(out: list[Instruction]) -> list[Work]:
@@ -154,14 +152,14 @@ def test_episodes_can_start_side_by_side() -> None:
 
 def test_shared_state_begins_anew_when_nobody_else_is_present() -> None:
     """A new episode resets shared state only if no other client was active recently."""
-    device = make_device(controller=True, max_in_flight=9)
+    device = make_device(max_in_flight=9)
     device.handle(msgspec.structs.replace(submit(1, 1.0, decision((3, 3))), peer=B))
     device.handle(computed(1, 1.0, 1.1, [LOGITS]))
     rates = []
     for at_s in (1.2, 1.2 + PRESENT_S):
         device.handle(start(b"client", at_s))
-        device.handle(start(b"client", at_s, controller="tcp://controller:1"))
-        (observation,) = sent(device.handle(submit(2, at_s)), "controller")
+        device.handle(start(b"client", at_s, decides=True))
+        (observation,) = sent(device.handle(submit(2, at_s)), "down")
         rates.append(observation.arrival_rate_per_s)  # type: ignore[union-attr]
     assert rates[0] > 1.5
     assert rates[1] == pytest.approx(1.0)
@@ -202,41 +200,6 @@ def pong_of(node: Machine) -> object:
 
 
 # ---------------------------------------------------------------- controllers
-
-
-def test_each_clients_controller_decides_its_requests() -> None:
-    """Each client's requests are decided by its own controller, or else by the device's."""
-    device = make_device(controller=True, max_in_flight=9)
-    named = {A: b"tcp://a:1", B: b"tcp://b:1", b"visitor": b"tcp://controller:1"}
-    for peer in (A, B):
-        out = device.handle(start(peer, 1.0, controller=named[peer].decode()))
-    (use,) = [item for item in out if isinstance(item, Connect)]
-    assert use.addresses == set(named.values())
-    for peer, address in named.items():
-        (ask,) = device.handle(msgspec.structs.replace(submit(7, 1.1), peer=peer))
-        assert isinstance(ask, Send)
-        assert (ask.target, ask.peer) == ("controller", address)
-        decided = received(Decided(request_id=ask.request_id, decision=decision((0, 0))), at_s=1.1, source="controller")
-        for other in named.values():
-            if other != address:
-                assert device.handle(msgspec.structs.replace(decided, peer=other)) == []
-        (message,) = passed_up(device.handle(msgspec.structs.replace(decided, peer=address)))
-        assert message.request_id == request_id_of(ask.request_id) == 7
-
-
-def test_a_silent_controller_affects_only_its_client() -> None:
-    """If one client's controller is silent, the device still waits for the other's."""
-    device = make_device(fallback=lambda _: decision((3, 3)), max_in_flight=99)
-    for peer, controller in ((A, "tcp://a:1"), (B, "tcp://b:1")):
-        device.handle(start(peer, 1.0, controller=controller))
-    for request_id in range(3):
-        device.handle(msgspec.structs.replace(submit(request_id, 1.1 + request_id), peer=A))
-        device.handle(tick(1.13 + request_id))
-    before = device.node.counters["fallbacks"]
-    device.handle(msgspec.structs.replace(submit(9, 5.0), peer=B))
-    assert device.node.counters["fallbacks"] == before == 3
-    device.handle(msgspec.structs.replace(submit(9, 5.0), peer=A))
-    assert (device.node.counters["fallbacks"], device.node.counters["controller_down"]) == (4, 1)
 
 
 # ---------------------------------------------------------------- answers after the deadline
@@ -280,9 +243,7 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
     steady = clients.find(b"steady", 0)
     for index in range(10 * MAX_CLIENTS):
         new = clients.find(b"%d" % index, 0)
-        new.controller = b"tcp://%d:1" % index
         assert clients.find(b"steady", 0) is steady
         assert new.number != steady.number
     numbers = {clients.find(b"%d" % index, 0).number for index in range(10 * MAX_CLIENTS - 100, 10 * MAX_CLIENTS)}
     assert len(numbers) == 100
-    assert len(clients.controllers) == MAX_CONTROLLERS

@@ -6,7 +6,6 @@ from typing import get_args
 
 import pytest
 
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, new_seed, with_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role, allow, make_keys
 from drlctl.runtime.messages import (
@@ -91,7 +90,10 @@ def test_each_message_needs_a_role(keyring: Keyring, message: Message, roles: se
 def test_nodes_above_and_controllers_only_answer(keyring: Keyring) -> None:
     """With and without keys."""
     for rules in (permissions(keyring), permissions(None)):
-        assert [bool(rules.refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [False] * 2
+        assert [bool(rules.refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [
+            True,
+            False,
+        ]
         assert all(rules.refusal(source, message, None) for source in ("controller", "up") for message in (START, SUBMIT))  # type: ignore[arg-type]
         assert not rules.refusal("up", Pong(sequence=1, nodes=()), None)
 
@@ -115,15 +117,6 @@ def test_nobody_trains_under_the_name_of_another(keyring: Keyring, message: Mess
         unknown = Join(job="j", client="device-7", num_examples=1)
         assert not permissions(keyring, "cloud").refusal("down", unknown, holder("peer", name="edge"))
         assert permissions(keyring).refusal("down", unknown, holder("peer", name="edge"))
-
-
-def test_a_client_cannot_choose_any_controller(keyring: Keyring) -> None:
-    """The controller that it names must have the role."""
-    permissions(None).check_controller("tcp://127.0.0.1:1")
-    permissions(keyring).check_controller(with_key("tcp://127.0.0.1:1", KEYS["boss"]))
-    for address in ("tcp://127.0.0.1:1", with_key("tcp://127.0.0.1:1", KEYS["device"])):
-        with pytest.raises(InvalidConfig, match="role controller"):
-            permissions(keyring).check_controller(address)
 
 
 def test_an_edge_is_trusted_by_its_key(keyring: Keyring) -> None:

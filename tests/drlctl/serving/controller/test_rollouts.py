@@ -13,6 +13,7 @@ from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.controller.trial import TrialState
+from drlctl.serving.model_policy import REFUSAL
 from drlctl.serving.site.releases import RolloutState
 from tests.drlctl.serving.world import device_of, digest_of, released, rule_bundle, true_model
 
@@ -139,3 +140,13 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
         assert world.now_s < 200
         world.run(2.5)
     assert f"is {result}" in supervisor.view.news
+
+
+def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_trial() -> None:
+    supervisor = started(old := version("old"))
+    hear(supervisor, 0.0, camera=old)
+    supervisor.offer(released(rule_bundle(), "old", chooser="own:Rule"), "direct")
+    view = ReleaseView(present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed")
+    supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
+    assert supervisor.loaded is old
+    assert supervisor.view.news.endswith(f"is withdrawn: on camera, {view.error}")

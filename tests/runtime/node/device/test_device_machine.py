@@ -12,9 +12,8 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
-from drlctl.runtime.node.device.decider import CONTROLLER_STRIKES
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import Instruction, Received, Send, Source, Undelivered
+from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (
@@ -46,7 +45,7 @@ def on_device(observation: Observation) -> Decision:
 
 
 def decided(request_id: int, chosen: Decision, at_s: float) -> object:
-    return received(Decided(request_id=request_id, decision=chosen), at_s=at_s, source="controller")
+    return received(Decided(request_id=request_id, decision=chosen), at_s=at_s)
 
 
 def test_a_given_decision_is_carried_out_on_the_device() -> None:
@@ -107,10 +106,10 @@ def test_outcomes_share_the_radios_energy() -> None:
     assert joules == pytest.approx([2.0 + 3.0 + 0.3 + 0.1, 0.8 + 0.8 + 0.1], abs=1e-2)
 
 
-def test_the_controller_is_asked_and_obeyed() -> None:
-    """Without a decision of the client, the device asks the controller and executes its decision."""
-    device = make_device(controller=True)
-    (observed,) = sent(device.handle(submit(1, 1.0)), "controller")
+def test_the_episodes_client_is_asked_and_obeyed() -> None:
+    """Without a decision in the request, the device asks the episode's client and executes its decision."""
+    device = make_device(asks=True)
+    (observed,) = sent(device.handle(submit(1, 1.0)), "down")
     assert isinstance(observed, Observation)
     assert observed.nodes[1].backlog_s == 0.25
     assert observed.nodes[1].age_s == pytest.approx(0.4)
@@ -120,8 +119,8 @@ def test_the_controller_is_asked_and_obeyed() -> None:
 
 
 def test_no_answer_within_the_budget_means_fallback() -> None:
-    """If the controller does not answer within the budget, the fallback decides, and the late decision is ignored."""
-    device = make_device(controller=True, fallback=on_device)
+    """If the episode's client does not answer within the budget, the fallback decides, and the late decision is ignored."""
+    device = make_device(asks=True, fallback=on_device)
     device.handle(submit(1, 1.0))
     assert device.next_tick_at_s <= 1.02
     assert len(runs(device.handle(tick(1.021)))) == 1
@@ -131,17 +130,9 @@ def test_no_answer_within_the_budget_means_fallback() -> None:
     assert outcome_of(device.handle(computed(1, 1.021, 1.1, [LOGITS]))).decided_by == "fallback"
 
 
-def test_a_refusal_means_fallback_at_once() -> None:
-    """If the controller refuses, the fallback decides at once."""
-    device = make_device(controller=True, fallback=on_device)
-    device.handle(submit(1, 1.0))
-    out = device.handle(received(Refused(request_id=1, message="draining"), at_s=1.001, source="controller"))
-    assert len(runs(out)) == 1
-
-
-def test_an_invalid_decision_from_the_controller_means_fallback() -> None:
-    """If the controller's decision is invalid, the fallback decides."""
-    device = make_device(controller=True, fallback=on_device)
+def test_an_invalid_decision_from_the_episodes_client_means_fallback() -> None:
+    """If the episode's client's decision is invalid, the fallback decides."""
+    device = make_device(asks=True, fallback=on_device)
     device.handle(submit(1, 1.0))
     assert len(runs(device.handle(decided(1, decision((0, 9)), 1.001)))) == 1
     assert device.node.counters["bad_decisions"] == 1
@@ -154,29 +145,6 @@ def test_an_invalid_fallback_stays_on_the_device() -> None:
     assert (run.model, run.start, run.stop) == ("tiny", 0, 3)
     assert device.node.counters["bad_decisions"] == 1
     assert outcome_of(device.handle(computed(1, 1.0, 1.1, [LOGITS]))).decided_by == "fallback"
-
-
-def test_a_silent_controller_is_no_longer_waited_for_until_it_answers() -> None:
-    """After several missed answers, the device no longer waits for the controller, until it answers again."""
-    device = make_device(controller=True, fallback=on_device, max_in_flight=100)
-    now = 1.0
-    for request_id in range(CONTROLLER_STRIKES):
-        device.handle(submit(request_id, now))
-        device.handle(tick(now + 0.03))
-        now += 0.04
-    out = device.handle(submit(50, now))
-    assert len(sent(out, "controller")) == 1
-    assert device.node.counters["controller_down"] == 1
-    device.handle(decided(50, decision((0, 3)), now + 0.001))
-    device.handle(submit(51, now + 0.002))
-    assert device.node.counters["controller_down"] == 1
-
-
-def test_an_absent_controller_costs_no_wait() -> None:
-    """If the controller cannot be reached, the fallback decides at once."""
-    device = make_device(controller=True, fallback=on_device)
-    device.handle(submit(1, 1.0))
-    assert len(runs(device.handle(Undelivered(target="controller", request_id=1, at_s=1.0)))) == 1
 
 
 def test_the_deadline_is_kept() -> None:
@@ -200,12 +168,12 @@ def test_a_failure_upstream_reaches_the_client() -> None:
 
 
 @pytest.mark.parametrize("source", ["down", "up"])
-def test_only_the_controller_can_decide(source: Source) -> None:
+def test_only_the_episodes_client_can_decide(source: Source) -> None:
     """Decisions and refusals from other peers are ignored."""
-    device = make_device(controller=True)
+    device = make_device(asks=True)
     device.handle(submit(1, 1.0))
     for message in (Decided(request_id=1, decision=decision((3, 3))), Refused(request_id=1, message="no")):
-        assert device.handle(received(message, at_s=1.001, source=source)) == []
+        assert device.handle(received(message, at_s=1.001, source=source, peer=b"other")) == []
     assert device.node.counters["unexpected"] == 2
     assert len(sent(device.handle(decided(1, decision((0, 3)), 1.002)), "up")) == 1
 
@@ -254,7 +222,7 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
 
 def test_a_repeated_id_has_its_own_decision_budget() -> None:
     """A request with a repeated id has its own decision budget."""
-    device = make_device(controller=True, fallback=on_device)
+    device = make_device(asks=True, fallback=on_device)
     device.handle(submit(1, 1.0))
     device.handle(decided(1, decision((3, 3)), 1.002))
     device.handle(computed(1, 1.002, 1.005, [LOGITS]))
@@ -362,10 +330,10 @@ def test_the_output_follows_the_outcome_when_they_are_wanted(wanted: bool) -> No
 
 def test_observation_counts_own_requests_and_bytes() -> None:
     """The observation has the number of own requests per tier, and the bytes that are not acknowledged."""
-    device = make_device(controller=True, max_in_flight=9)
+    device = make_device(asks=True, max_in_flight=9)
     device.handle(submit(1, 1.0, decision((1, 2))))
     device.handle(submit(2, 1.0, decision((3, 3))))
-    (observation,) = sent(device.handle(submit(3, 1.1)), "controller")
+    (observation,) = sent(device.handle(submit(3, 1.1)), "down")
     assert isinstance(observation, Observation)
     assert [node.num_own for node in observation.nodes] == [2, 1, 1]
     assert observation.links[0].outstanding_bytes > 16
@@ -375,10 +343,10 @@ def test_observation_counts_own_requests_and_bytes() -> None:
 
 def test_arrival_rate_follows_its_definition() -> None:
     """The arrival rate is an exponential average: rate <- rate * exp(-gap / T) + 1 / T."""
-    device = make_device(controller=True, max_in_flight=9)
+    device = make_device(asks=True, max_in_flight=9)
     for request_id, at_s in enumerate((1.0, 1.5)):
         device.handle(submit(request_id, at_s))
-    (observation,) = sent(device.handle(submit(7, 2.0)), "controller")
+    *_, observation = sent(device.handle(submit(7, 2.0)), "down")
     decay = np.exp(-0.5 / ARRIVAL_SMOOTHING_S)
     assert isinstance(observation, Observation)
     assert observation.arrival_rate_per_s == pytest.approx((decay + 1) * decay + 1)
@@ -393,7 +361,7 @@ def test_without_an_edge_the_device_still_decides() -> None:
 @given(steps=st.lists(st.floats(1e-4, 0.05), min_size=6, max_size=6), dwell=st.floats(0.0, 1.0))
 def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> None:
     """The parts of a three-tier request sum to its latency."""
-    device: DeviceMachine = make_device(controller=True)
+    device: DeviceMachine = make_device(asks=True)
     at = [1.0]
     for step in steps:
         at.append(at[-1] + step)
@@ -414,7 +382,7 @@ def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> No
 @pytest.mark.parametrize("ends_at", ["asking", "waiting", "computing", "above"])
 def test_failed_requests_tile_too(ends_at: str) -> None:
     """The parts of a failed request sum to its latency."""
-    device = make_device(controller=True, max_in_flight=9)
+    device = make_device(asks=True, max_in_flight=9)
     device.decider._budget_s = 9.0
     if ends_at == "waiting":
         device.handle(submit(9, 1.0, decision((3, 3)), deadline_s=9.0))
@@ -439,7 +407,7 @@ def test_a_decision_that_shows_too_much_is_refused() -> None:
     """Devices refuse a client's decision beyond the request's limit, and replace a controller's by the fallback's."""
     manifest = tiny_manifest()
     fp32 = msgspec.structs.replace(manifest.variants["fp32"], reconstruction_ssim=(1.0, 0.9, 0.4, 0.2))
-    device = make_device(manifest=msgspec.structs.replace(manifest, variants=manifest.variants | {"fp32": fp32}), controller=True)
+    device = make_device(manifest=msgspec.structs.replace(manifest, variants=manifest.variants | {"fp32": fp32}), asks=True)
     refused = outcome_of(device.handle(private(1, 1.0, decision((1, 3)), 0.5)))
     assert refused.status == "bad_input"
     assert "SSIM of 0.90; this request allows at most 0.50" in refused.message
@@ -461,9 +429,9 @@ def test_what_was_not_measured_may_not_leave() -> None:
 def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> None:
     """The client's decision is refused. The others are replaced, so that the request is answered."""
     identity = msgspec.structs.replace(make_identity("device"), max_similarity=0.0)
-    device = make_device(identity=identity, controller=True, fallback=lambda _: decision((0, 3)))
+    device = make_device(identity=identity, asks=True, fallback=lambda _: decision((0, 3)))
     assert outcome_of(device.handle(submit(1, 1.0, decision((0, 3))))).status == "bad_input"
-    (observation,) = sent(device.handle(submit(2, 1.0)), "controller")
+    (observation,) = sent(device.handle(submit(2, 1.0)), "down")
     assert observation.max_similarity == 0.0
     (run,) = runs(device.handle(decided(2, decision((1, 3)), 1.01)))
     assert run.stop == 3
@@ -482,10 +450,10 @@ def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
 
 
 def test_a_client_decides_its_own_requests_and_no_others() -> None:
-    """It is asked on its own connection, within the budget. The requests of another client still go to the device's controller."""
-    device = make_device(controller=True, fallback=on_device)
+    """It is asked on its own connection, within the budget. So is another client that decides."""
+    device = make_device(asks=True, fallback=on_device)
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0, peer=b"guest"))
-    (others,) = sent(device.handle(submit(1, 1.0)), "controller")
+    (others,) = sent(device.handle(submit(1, 1.0)), "down")
     (own,), (unanswered,) = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
     assert isinstance(unanswered, Observation)
     for observed, peer, num_sent in ((others, b"guest", 0), (own, b"client", 0), (own, b"guest", 1)):

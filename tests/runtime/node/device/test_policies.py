@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import (
     Decision,
@@ -16,9 +17,26 @@ from drlctl.runtime.messages import (
     StartEpisode,
 )
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.policy import OwnDecision
-from tests.runtime.protocol_helpers import LOGITS, FixedFallback, computed, decision, make_device, received, runs, sent, submit, tick
+from drlctl.runtime.topology import Topology
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    FixedFallback,
+    computed,
+    decision,
+    device_of,
+    make_device,
+    make_identity,
+    received,
+    runs,
+    sent,
+    submit,
+    tick,
+    tiny_manifest,
+)
 
 ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
 
@@ -31,6 +49,7 @@ class FixedPolicy:
     decision: Decision | None = ON_EDGE
     reason: Reason = "policy"
     failure: str = ""
+    seen: Observation | None = None
     observed: tuple[int, ...] = ()
     fallback = FixedFallback(lambda _: EARLY)
 
@@ -39,7 +58,11 @@ class FixedPolicy:
         return self.character * 64
 
     def decide(self, observation: Observation) -> OwnDecision:
+        self.seen = observation
         return OwnDecision(self.decision, self.reason, 0.001)
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """It has no drift."""
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
         self.observed += (request_id,)
@@ -86,3 +109,24 @@ def test_the_client_of_an_episode_is_asked() -> None:
     device = make_device(controller=True, policy=FixedPolicy("a"))
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0))
     assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
+
+
+def test_in_an_episode_the_policy_decides_and_learns_but_nothing_is_reported() -> None:
+    device = make_device(controller=True, policy=(policy := FixedPolicy("a", ON_DEVICE)))
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0), at_s=1.0))
+    device.handle(submit(1, 1.0))
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, report.ended, policy.observed) == ("policy", (), (policy.seen.request_id,))
+
+
+def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
+    models = HostedModels([tiny_manifest(), replace(tiny_manifest(), model="other")])
+    first, second = FixedPolicy("a", ON_DEVICE), FixedPolicy("b", replace(ON_DEVICE, model="other"), failure="it is broken")
+    release = HeldRelease(None, models.in_use, {"tiny": first, "other": second})
+    power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
+    device = device_of(make_identity("device"), models, None, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    device.handle(event := submit(1, 1.0))
+    device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
+    assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])
+    assert (second.seen.model, second.seen.num_in_flight, device.node.counters["fallbacks"]) == ("other", 1, 0)
+    assert device.status(0, 1.0).policy.trouble == "decides with its fallback, because it is broken"

@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decided, DeviceReport
-from drlctl.runtime.protocol.events import Undelivered
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, received, sent, submit, tick
 
 
 def test_an_ended_request_is_reported_once_with_the_id_of_its_observation() -> None:
-    device = make_device(controller=True)
-    (observation,) = sent(device.handle(submit(7, 1.0)), "controller")
-    device.handle(received(Decided(request_id=observation.request_id, decision=decision((3, 3))), at_s=1.0, source="controller"))
+    device = make_device(controller=True, asks=True)
+    (observation,) = sent(device.handle(submit(7, 1.0)), "down")
+    device.handle(received(Decided(request_id=observation.request_id, decision=decision((3, 3))), at_s=1.0))
     device.handle(computed(7, 1.0, 1.2, [LOGITS]))
     (report,) = sent(device.handle(tick(1.2)), "controller")
     (ended,) = report.ended
@@ -28,9 +27,3 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
         device.handle(submit(number, 1.0, decision((3, 3)), deadline_s=1e300))
     reports: list[DeviceReport] = sent(device.handle(tick(1.0)) + device.handle(tick(1.3)), "controller")
     assert [len(report.ended) for report in reports] == [32, 32, 6]
-
-
-def test_a_lost_report_is_no_missed_decision() -> None:
-    device = make_device(controller=True)
-    device.handle(Undelivered(target="controller", request_id=-1, at_s=1.0))
-    assert not device.node.counters["undelivered_controller"]

@@ -169,14 +169,12 @@ def test_a_hit_on_the_edge_is_not_stored_on_the_device() -> None:
 
 def test_the_cache_is_searched_after_the_decision() -> None:
     """The cache is searched after the decision, which is part of the key."""
-    device = caching_device(controller=True)
+    device = caching_device(asks=True)
     for request_id in (1, 2):
-        (asked,) = sent(settle(device, ask(request_id, float(request_id), picture())), "controller")
+        (asked,) = sent(settle(device, ask(request_id, float(request_id), picture())), "down")
         assert isinstance(asked, Observation)
         assert asked.num_in_flight == 0
-        out = device.handle(
-            received(Decided(request_id=request_id, decision=decision((3, 3))), at_s=request_id + 0.01, source="controller")
-        )
+        out = device.handle(received(Decided(request_id=request_id, decision=decision((3, 3))), at_s=request_id + 0.01))
         if request_id == 1:
             device.handle(worked(runs(out)[0], 1.02))
     outcome = outcome_of(out)
@@ -187,11 +185,11 @@ def test_the_cache_is_searched_after_the_decision() -> None:
 
 def test_an_early_decision_is_ignored() -> None:
     """A decision that arrives before the observation was sent is ignored."""
-    device = caching_device(controller=True)
+    device = caching_device(asks=True)
     (inspect,) = device.handle(ask(1, 1.0, picture()))
-    assert device.handle(received(Decided(request_id=1, decision=decision((3, 3))), at_s=1.0001, source="controller")) == []
+    assert device.handle(received(Decided(request_id=1, decision=decision((3, 3))), at_s=1.0001)) == []
     assert isinstance(inspect, Inspect)
-    assert len(sent(device.handle(looked(inspect, 1.001)), "controller")) == 1
+    assert len(sent(device.handle(looked(inspect, 1.001)), "down")) == 1
 
 
 # ---------------------------------------------------------------- what is not shared
@@ -405,7 +403,7 @@ def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
     assert (second.prediction, second.confidence, second.exit) == (first.prediction, first.confidence, first.exit)
     assert second.breakdown.reuse_s[0] == pytest.approx(LOOK_S)
     assert second.breakdown.total_s() == pytest.approx(second.latency_s)
-    assert runs(out) == sent(out, "up") == sent(out, "controller") == []
+    assert runs(out) == sent(out, "up") == []
     assert compute_on_device(device, 3, 2.5, picture(100), stream="garden").reused == "no"
     assert compute_on_device(device, 4, 2.7, picture(100), stream="door", tenant="someone").reused == "no"
     assert compute_on_device(device, 5, 2.9, picture(200), stream="door").reused == "no"
