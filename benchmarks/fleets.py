@@ -20,7 +20,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
@@ -83,7 +83,7 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> di
         "tuned queue price": [QueuePrice(model)],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
-        "generalist": [Generalist(model)],
+        "generalist": [make_generalist(model)],
     }
     if num_trainings:
         with tempfile.TemporaryDirectory() as folder:
@@ -99,7 +99,7 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.episodes_like(200)))
     began_at_s = time.process_time()
     if given.routings:
-        policy = Generalist(catalogued(scenario, profile))
+        policy = make_generalist(catalogued(scenario, profile))
         routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
         results: Mapping[str, Results] = {
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
 from drlctl.agents.tuning.held_out import HeldOut
@@ -48,7 +48,7 @@ def main() -> None:
         scenario, profile = measured_world(given.table, model, given.traces, name)
         held_out = HeldOut(with_queue_factors(scenario, profile), profile, None, NUM_EPISODES)
         tuned = held_out.cost_model
-        own, *rules = map(held_out.costs_of, (Generalist(tuned), Greedy(tuned), QueuePrice(untuned(tuned)), QueuePrice(tuned)))
+        own, *rules = map(held_out.costs_of, (make_generalist(tuned), Greedy(tuned), QueuePrice(untuned(tuned)), QueuePrice(tuned)))
         row = [-saving for costs in rules if (saving := saving_interval(list(own[:, None]), list(costs[:, None]))) is not None]
         cells = [f"{100 * each.mean:+z.1f} [{100 * each.low:z.1f}, {100 * each.high:z.1f}]" for each in row]
         print(f"| {profile.model} | `{name}` | {own.mean():.3f} | {' | '.join(cells)} |", flush=True)

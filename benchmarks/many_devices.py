@@ -2,7 +2,7 @@
 
 The controller is a real `drlctl serve --site` with the generalist.  The devices are simulated in this process.  As on a site, each has its
 own key and speed, and two real connections.  They fetch releases and report, but compute nothing: their times are the cost model's.
-The last ones become slower without saying so, and one of them cannot load the second release.
+The last ones become slower and report that as drift, and one of them cannot load the second release.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from benchmarks.daemon import busy_observation
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime import messages
-from drlctl.runtime.artifacts.release import read_release
+from drlctl.runtime.artifacts.release import Release, read_release
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import OwnKey, new_seed
@@ -39,6 +39,7 @@ from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer
 from drlctl.serving.generalist import generalist_for
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.members import changing_members
 from drlctl.serving.site.releases import ReleaseFolder, Way, site_key
 from drlctl.workflows.site.founding import prepare_site
@@ -124,6 +125,10 @@ class SimulatedDevice:
             origin = messages.DecisionOrigin(observation=seen, reason="policy", digest=used, age_s=now_s - self._next_at_s)
             origins.append(replace(origin, turn=turn.number if turn is not None else None))
             self._next_at_s += self._random.expovariate(self._rate_per_s)
+        slowdown = self.hidden_slowdown
+        drift = messages.Drift(
+            model=self._model.model, part="device", expected_s=0.1, measured_s=0.1 * slowdown, is_beyond_limit=slowdown > 2
+        )
         return messages.DeviceReport(
             name=self.name,
             emulated=True,
@@ -134,6 +139,7 @@ class SimulatedDevice:
             policy=messages.PolicyView(error=self.error, controller="connected"),
             software=SOFTWARE_VERSION,
             release=self.release,
+            drift=(drift, replace(drift, part="latency")),
         )
 
     def _outcome(self) -> messages.Outcome:
@@ -206,7 +212,8 @@ def release(site: Path, bundle: Bundle, way: Way) -> int:
     """Order a release without models, and return its number."""
     folder = ReleaseFolder(site)
     with folder.writing():
-        return folder.order(folder.add("operator", (), bundle, site_key(site)).release.number, way).number
+        policies = {bundle.manifest.cost_model.model: folder.add_policy(ModelPolicy(bundle))}
+        return folder.order(folder.add(Release(number=1, models=(), policies=policies), site_key(site)).release.number, way).number
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.objective import cost
@@ -57,7 +57,7 @@ def live_episode(scenario: Scenario, profile: Profile, killed: str, seed: int) -
         for timer in (kill, threading.Timer(duration_s / 2, nodes.restart, [SPARE])):
             timer.start()
             stack.callback(timer.join)
-        policy = Generalist(catalogued(scenario, profile))
+        policy = make_generalist(catalogued(scenario, profile))
         return list(run_on_all_devices(systems[0], policy, seed, num_requests=scenario.num_requests).outcomes)
 
 
@@ -86,7 +86,9 @@ def main() -> None:
         killed = given.kill or next(iter(scenario.topology.edges))
         live = [outcome for seed in seeds for outcome in live_episode(scenario, profile, killed, seed)]
         system = EventSystem(scenario, profile, split="test")
-        simulated = [outcome for seed in seeds for outcome in run_episode(system, Generalist(catalogued(scenario, profile)), seed).outcomes]
+        simulated = [
+            outcome for seed in seeds for outcome in run_episode(system, make_generalist(catalogued(scenario, profile)), seed).outcomes
+        ]
         live_cost, in_time = figures(scenario, live)
         simulated_cost, simulated_in_time = figures(scenario, simulated)
         routes = Counter(outcome.route or "device" for outcome in live)

@@ -11,7 +11,7 @@ from drlctl.agents.heuristics.bandits import LinUCB, MuLinUCB
 from drlctl.agents.heuristics.bandwidth_threshold import BandwidthThreshold
 from drlctl.agents.heuristics.dads import Dads
 from drlctl.agents.heuristics.edgent import Edgent, EdgentExtended
-from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.neurosurgeon import Neurosurgeon, NeurosurgeonExtended
 from drlctl.agents.heuristics.one_tier import one_tier
@@ -34,7 +34,7 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "edge-only": lambda decisions, _: one_tier(decisions, "edge"),
     "edgent": lambda decisions, _: Edgent(decisions),
     "edgent-extended": lambda _, catalogue: EdgentExtended(catalogue),
-    "generalist": lambda _, catalogue: Generalist(catalogue),
+    "generalist": lambda _, catalogue: make_generalist(catalogue),
     "greedy": lambda _, catalogue: Greedy(catalogue),
     "linucb": lambda _, catalogue: LinUCB(catalogue),
     "mu-linucb": lambda decisions, _: MuLinUCB(decisions),

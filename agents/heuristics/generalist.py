@@ -14,18 +14,19 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from drlctl.agents.heuristics.queue_price import untuned
-from drlctl.agents.heuristics.rule import Rule
-from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
+from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
+from drlctl.agents.learned.network import Float32, NetworkShape, Weights
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
     PRIOR_INDEX,
     STATE_FIELDS,
-    Encoder,
+    schema_of,
     state_fields,
 )
 from drlctl.envs.objective import Objective
-from drlctl.envs.observation_batch import FloatArray, RawState
 
 WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
 COST_OF_MISS = 3.8
@@ -34,18 +35,25 @@ SHRINKAGE = 0.5
 """Factor on the learned corrections.  In other worlds than those of the training, half of them save nearly as much, and do less harm."""
 
 
-class Generalist(Rule):
-    """Takes the allowed decision with the highest score."""
+def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
+    """The generalist as a bundle that chooses from this catalogue.  It decides no tau."""
+    shape, arrays = generalist_start(catalogue)
+    manifest = BundleManifest(
+        algorithm="ppo",
+        network=shape,
+        feature_schema=schema_of(catalogue),
+        catalogue_digest=decisions_digest(catalogue.decisions),
+        cost_model=catalogue,
+        provenance=provenance,
+    )
+    return Bundle(manifest=manifest, arrays=dict(arrays))
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__("generalist", in_common_units(untuned(catalogue)))
-        self._encoder = Encoder(self.cost_model)
-        self._network = ScoringNetwork(*generalist_network(self.cost_model))
 
-    def values(self, raw: RawState) -> FloatArray:
-        """[D, N] minus the scores."""
-        features = self._encoder.encode(raw)
-        return -self._network.logits_batch(features.state, features.candidates, features.mask).T
+def make_generalist(catalogue: CostModel) -> BundlePolicy:
+    """The policy of that bundle, without the factors that were tuned for a scenario."""
+    common = msgspec.structs.replace(untuned(catalogue), objective=common_objective(catalogue.objective, catalogue.deadline_s))
+    provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
+    return BundlePolicy(build_generalist(common, provenance), "generalist")
 
 
 def generalist_network(cost_model: CostModel) -> Weights:
@@ -66,11 +74,6 @@ def generalist_start(cost_model: CostModel) -> Weights:
     scales = np.array([factor if field.unit == "cost" else 1 for field in CANDIDATE_FIELDS], np.float32)
     kappa = np.asarray(arrays["kappa"] * factor)
     return Weights(shape, {**arrays, "candidate_weight": arrays["candidate_weight"] * scales, "kappa": kappa})
-
-
-def in_common_units(cost_model: CostModel) -> CostModel:
-    """The cost model with an objective in the units of the generalist."""
-    return msgspec.structs.replace(cost_model, objective=common_objective(cost_model.objective, cost_model.deadline_s))
 
 
 def common_objective(objective: Objective, deadline_s: float) -> Objective:

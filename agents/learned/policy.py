@@ -17,9 +17,8 @@ from drlctl.runtime.messages import Decision, Observation
 class BundlePolicy:
     """Takes the candidate with the highest score.  Not thread-safe, because its networks reuse their work arrays."""
 
-    name = "learned"
-
-    def __init__(self, bundle: Bundle) -> None:
+    def __init__(self, bundle: Bundle, name: str = "learned") -> None:
+        self.name = name
         self.bundle = bundle
         cost_model = bundle.manifest.cost_model
         self._model = cost_model.model

@@ -9,7 +9,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
-from drlctl.console.completion import complete_bundle, complete_model
+from drlctl.console.completion import complete_bundle, complete_model, complete_policy
 from drlctl.console.output import note
 
 
@@ -30,6 +30,14 @@ def command(
             autocompletion=complete_bundle,
         ),
     ] = None,
+    policy: Annotated[
+        str,
+        typer.Option(
+            help="What decides for each MODEL, or for all: generalist, a rule such as greedy, or a module:Class, FILE.py:Class or AGENT.zip"
+            " that the devices allow with `drlctl join --allow-policy` [default: the present one].",
+            autocompletion=complete_policy,
+        ),
+    ] = "",
     remove: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="A model that the site no longer serves; may be repeated [default: none].")
     ] = None,
@@ -61,15 +69,17 @@ def command(
     from drlctl.serving.site.description import read_description
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.releases import site_key
-    from drlctl.workflows.publishing import publish
+    from drlctl.workflows.publishing import assign_chooser, publish
     from drlctl.workflows.site.founding import read_change
 
     change = read_change(models or (), settings or ())
-    has_change = models or bundle or remove or settings
+    has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
         raise typer.BadParameter("it prints TOML and changes nothing, so give it alone", param_hint="--describe")
-    if remove and trial and (change.models or bundle):
+    if remove and trial and (change.models or bundle or policy):
         raise typer.BadParameter("a removal has no trial; release the rest first, or give --no-trial", param_hint="--remove")
+    if bundle and policy:
+        raise typer.BadParameter("a model has one policy; give either --bundle or --policy", param_hint="--policy")
     site = site or site_dir()
     site_key(site)
     if describe:
@@ -88,6 +98,7 @@ def command(
         remove or (),
         description=change.scenario,
         settings=change.settings,
+        choosers=assign_chooser(policy, site, folders),
         tell=note,
     )
     note(f"release {release.number}: {release.label}")

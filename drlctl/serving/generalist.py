@@ -14,11 +14,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import generalist_start
-from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance, pack_bundle
-from drlctl.envs.cost.catalogue import catalogue_for_any_machines, decisions_digest
+from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
+from drlctl.envs.cost.catalogue import catalogue_for_any_machines
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import schema_of
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS, find_techniques
 from drlctl.runtime.profiling.profile import Profile
@@ -55,17 +54,9 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
     """
     chosen = scenario or load_scenario(SCENARIO)
     cost_model = general_cost_model(profile, chosen)
-    shape, arrays = generalist_start(cost_model)
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
-    manifest = BundleManifest(
-        algorithm="ppo",
-        network=shape,
-        feature_schema=schema_of(cost_model),
-        catalogue_digest=decisions_digest(cost_model.decisions),
-        cost_model=cost_model,
-        provenance=Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at),
-    )
-    return pack_bundle(Bundle(manifest=manifest, arrays=dict(arrays)))
+    provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
+    return pack_bundle(build_generalist(cost_model, provenance))
 
 
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:

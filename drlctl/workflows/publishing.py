@@ -8,9 +8,13 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.own_policies import find_factory
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.errors import InvalidConfig, InvalidRelease, unknown_name
+from drlctl.serving.choosers import Chooser, name_chooser
 from drlctl.serving.generalist import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.description import (
@@ -86,6 +90,22 @@ def publish(
             for line in list_changes(before, release.description).values():
                 tell(line)
         return release, folder.order(release.number, way)
+
+
+def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
+    """The `choosers` of `publish` for the value of --policy: for these models, or else for all of the site.
+
+    It runs no file of the user.  Raises InvalidInput for an unknown name or a missing file.
+    """
+    if not target:
+        return {}
+    chooser = name_chooser(target)
+    if chooser == "generalist":
+        chooser = ""
+    elif chooser == target and ":" not in target:
+        find_factory(target)
+    models = [load_manifest(model_dir).model for model_dir in model_dirs]
+    return dict.fromkeys(models or parse_description(read_description(site)).models, chooser)
 
 
 def change_description(before: str, description: Scenario | None, settings: Sequence[str]) -> str:
@@ -190,5 +210,7 @@ def _choose_policies(
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
                 policy = follow_description(policy, measure_reference(folder.model_dir(model), scenario), scenario, tell)
         policy.bundle.check_built(manifest)
+        if policy.chooser in HEURISTICS:  # it raises if the limits leave the rule no decision
+            Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
         chosen[name] = policy
     return chosen

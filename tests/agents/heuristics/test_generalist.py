@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from benchmarks.train_generalist.__main__ import IGNORED, draw_worlds, train_generalist
 from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import World
-from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, Generalist
+from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
@@ -86,7 +86,7 @@ def test_prices_in_other_units_change_no_decision() -> None:
     dearer = {name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__}
     other = msgspec.structs.replace(model, objective=msgspec.structs.replace(model.objective, **dearer))
     states = sample_states(model, 200, np.random.default_rng(0))
-    np.testing.assert_array_equal(Generalist(model).choose(states), Generalist(other).choose(states))
+    np.testing.assert_array_equal(make_generalist(model).choose(states), make_generalist(other).choose(states))
 
 
 @pytest.mark.parametrize("name", ["calm", "cellular", "congested"])
@@ -94,5 +94,5 @@ def test_it_is_about_as_good_as_the_rule_anywhere(name: str) -> None:
     """Where it was never trained, it costs at most 2 % more than the queue price with its usual factors."""
     scenario, profile = resolve(name, None)
     held_out = HeldOut(scenario, profile, None, 48)
-    rule, learned = (held_out.costs_of(policy(held_out.cost_model)).mean() for policy in (QueuePrice, Generalist))
+    rule, learned = (held_out.costs_of(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_generalist))
     assert learned < 1.02 * rule

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.heuristics.generalist import Generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.network import ScoringNetwork, Weights
@@ -95,7 +95,7 @@ def _held_out() -> HeldOut:
 def test_training_starts_as_the_generalist(run: Run) -> None:
     """The first evaluation's cost is the generalist's."""
     held_out = _held_out()
-    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(Generalist(held_out.cost_model)).mean())
+    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(make_generalist(held_out.cost_model)).mean())
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 
