@@ -135,7 +135,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Of a task: the model of each exit."""
     late_error: tuple[float, ...] = ()
     """[V] of a task: the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
-    reference_s: dict[str, tuple[float, ...]] = {}
+    reference_s: tuple[tuple[str, tuple[float, ...]], ...] = ()
     """Variant -> reference seconds of each stage and then of each head.  Only with them, it follows the speeds of single stages."""
 
     def __post_init__(self) -> None:
@@ -158,7 +158,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
-        for times_s in self.reference_s.values():
+        for _, times_s in self.reference_s:
             if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not all(0 <= time_s < math.inf for time_s in times_s):
                 raise InvalidProfile("cost model: reference_s must be finite and >= 0, one for each stage and each exit")
         if len(self.similarity) not in (0, len(self.decisions)):
@@ -380,7 +380,7 @@ def build_cost_model(
         model_version=profile.model_version,
         tier_cores=_tier_cores(profile, scenario),
         speeds=profile.speeds,
-        reference_s=_find_reference_times(profile),
+        reference_s=tuple(_find_reference_times(profile).items()),
         exit_ends=profile.exit_ends,
         decisions=chosen,
         **per_exit_path,

@@ -112,7 +112,7 @@ def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops
     is_run[:, num_stages:] &= [
         [decision.early_exit or exit == decision.exit for exit in range(len(model.exit_ends))] for decision in decisions
     ]
-    for variant, reference_s in model.reference_s.items():
+    for variant, reference_s in model.reference_s:
         weights_s = is_run * reference_s
         own = weights_s.any(axis=1) & [decision.variant == variant for decision in decisions]
         slowdowns[own] = weights_s[own] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[own].sum(axis=1)
