@@ -12,7 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
-from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
@@ -22,7 +22,6 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.workload import DrawnRequests, draw_requests
-from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
@@ -66,7 +65,6 @@ def rates_of(drive: TraceRate, seed: int) -> np.ndarray:
 class Contender(NamedTuple):
     """A policy: a bundle for the controller, or a fixed decision."""
 
-    path: Path | None = None
     bundle: Bundle | None = None
     decision: Decision | None = None
 
@@ -78,21 +76,20 @@ class DriveComparison:
     part too.  It has seen no measured trace.
     """
 
-    def __init__(self, work: Path, keys: Path, traces: Path) -> None:
-        scenario = read_scenario(work / "site.toml")
+    def __init__(self, work: Path, traces: Path) -> None:
+        scenario = read_scenario(work / "train" / "scenario.toml")
         scenario = replace(scenario, workload=replace(scenario.workload, num_requests=NUM_REQUESTS))
-        self._scenario, self._profile = pair(scenario, load_profile(work / "site.json"))
+        self._scenario, self._profile = pair(scenario, load_profile(work / "train" / "profile.json"))
         self._comparer = RequestComparer(build_cost_model(self._profile, self._scenario, split=SPLIT))
         self.drives = write_drives(traces, work)
         self.others = TraceRate(path=str(work / OTHERS))
         known = with_queue_factors(self._on(self.others), self._profile)
         learned = train(known, self._profile, out_dir=work / "train-on-traces", resume=True).bundle
         model = learned.manifest.cost_model
-        key = Keyring(keys).own
         self.contenders = {
-            "learned": Contender(work / "learned", save_bundle(learned, work / "learned", key)),
-            "tuned rule": Contender(work / "rule", save_bundle(learned.as_rule(), work / "rule", key)),
-            "learned without traces": Contender(work / "train" / "bundle", load_bundle(work / "train" / "bundle")),
+            "learned": Contender(learned),
+            "tuned rule": Contender(learned.as_rule()),
+            "learned without traces": Contender(load_bundle(work / "train" / "bundle")),
             "device-only": self._best_fixed([each for each in model.decisions if each.cuts[0] == self._profile.end(each)]),
             "edge-only": self._best_fixed([each for each in model.decisions if each.cuts == (0, self._profile.end(each))]),
         }

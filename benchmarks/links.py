@@ -3,7 +3,7 @@
     python -m benchmarks.links WORK MODEL PHOTOS [EXPERIMENT...]
 
 Three hosts with keys (network.py) serve a model of pictures that was added with `drlctl models add`.  Only the speeds of the tiers are
-emulated.  The first run measures the hosts and trains a policy, at 20 Mbit/s and a round trip of 30 ms; WORK keeps it, and the logs.
+emulated.  The first run trains a policy for the site, at 20 Mbit/s and a round trip of 30 ms; WORK keeps it, and the logs.
 Unless a line says otherwise, the link is that one, and 4 photographs a second have a deadline of 750 ms.
 """
 
@@ -28,7 +28,7 @@ import psutil
 
 from benchmarks import drives
 from benchmarks.network import FRAME_BYTES, PLACES, Network, Site, become_device
-from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
@@ -83,20 +83,13 @@ class Experiments:
 
     def deploy(self) -> None:
         site = self._site
-        (site.work / "my.toml").write_text(SCENARIO.format(model=self._manifest.model))
-        for tier in ("cloud", "edge"):
+        site.start_controller()
+        for tier in ("cloud", "edge", "device"):
             site.start_node(tier)
-        if not (site.work / "site.toml").exists():
-            site.start_node("device")
-            addresses = [f"--address={site.address(host)}" for host in PLACES]
-            assert not site.drlctl("device", "me", "profile", "my.toml", "--out", "site.json", *addresses).wait()
         if not self._bundle.exists():
-            assert not site.drlctl("cloud", "me", "train", "site.toml", "--out", "train").wait()
-        site.start_controller(self._bundle)
-        self._start_device()
-
-    def _start_device(self, *options: str) -> None:
-        self._site.start_node("device", "--controller", self._site.address("controller"), *options)
+            self._requests(40)
+            assert not site.drlctl("edge", "train", "--site", "--out", "train").wait()
+        self._use(load_bundle(self._bundle))
 
     # ------------------------------------------------------------ measuring
 
@@ -198,7 +191,7 @@ class Experiments:
         self._requests(8)
         self._site.kill("controller")
         self._play("controller killed")
-        self._site.start_controller(self._bundle)
+        self._site.start_controller()
 
     def waiting(self) -> None:
         """How much longer the client waits if the policy decides and not the client, over the policy's own time.
@@ -243,11 +236,11 @@ class Experiments:
         if self._trace is None:
             print("needs --trace")
             return
-        comparison = drives.DriveComparison(self._site.work, self._site.keys("me"), self._trace)
+        comparison = drives.DriveComparison(self._site.work, self._trace)
         examples = load_sample(self._model_dir, drives.SPLIT)
         for name, contender in comparison.contenders.items():
-            if contender.path is not None and contender.bundle is not None:
-                self._use(contender.path, contender.bundle.manifest.digest)
+            if contender.bundle is not None:
+                self._use(contender.bundle)
             everywhere = comparison.simulated_costs(contender, comparison.others, 100, 1000).mean()
             print(
                 f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on the other uplinks {everywhere:.3f}"
@@ -266,10 +259,10 @@ class Experiments:
                     print(f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}")
                     if not is_disturbed(steal):
                         break
-        self._use(self._bundle, load_bundle(self._bundle).manifest.digest)
+        self._use(load_bundle(self._bundle))
 
-    def _use(self, bundle: Path, digest: str) -> None:
-        self._site.start_controller(bundle)
+    def _use(self, bundle: Bundle) -> None:
+        digest = self._site.release(bundle)
         with self._site.client() as session:
             until_s = time.monotonic() + 60
             while (policy := session.status().policy) is None or digest not in policy.digests.values():
@@ -342,7 +335,7 @@ class Experiments:
     def reconnect(self) -> None:
         """A satellite link, an outage, and another address."""
         self._network.set_link(5, 0.7)
-        self._start_device()
+        self._site.start_node("device")
         print(f"round trip 700 ms: the edge is reached {self._until_tiers(3)}; {_ended(self._requests(10, 1, self._to_edge, 5))}")
         self._network.set_link(20, loss=1.0)
         self._requests(10, 2)
@@ -354,12 +347,9 @@ class Experiments:
 
     def boot(self) -> None:
         """A device that has fetched its model and its policy starts again without a network."""
-        fetching = ("--model", self._manifest.model, "--preload")
-        self._network.set_link(100)
-        self._start_device(*fetching)
         self._requests(3)
         self._network.set_link(20, loss=1.0)
-        self._start_device(*fetching)
+        self._site.start_node("device")
         self._play("started alone", 10, per_s=1)
         self._network.set_link(20)
         print(f"the network is back: the edge is reached {self._until_tiers(3)}")
@@ -403,7 +393,10 @@ def main() -> None:
         network = Network(stack, 6 if given.ipv6 else 4)
         network.spawn("edge", sys.executable, "-c", SINK, stderr=subprocess.DEVNULL)
         experiments = Experiments(
-            Site(network, given.work.resolve(), model_dir), model_dir, given.photos, given.trace and given.trace.resolve()
+            Site(network, given.work.resolve(), model_dir, SCENARIO.format(model=given.model)),
+            model_dir,
+            given.photos,
+            given.trace and given.trace.resolve(),
         )
         experiments.deploy()
         for name in given.experiments:

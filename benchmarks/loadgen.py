@@ -56,7 +56,7 @@ HOPELESS_SHARE = 0.01
 @contextmanager
 def running(work: Path) -> Iterator[str]:
     """The address of a new device."""
-    command = [*DRLCTL, "up", "loadgen.toml", "--state", "running.json", "--logs", "logs"]
+    command = ["env", "DRLCTL_SITE=site", *DRLCTL, "up", "loadgen.toml", "--logs", "logs"]
     with subprocess.Popen(command, cwd=work, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as up:
         try:
             assert up.stdout is not None

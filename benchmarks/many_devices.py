@@ -43,6 +43,7 @@ from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.members import changing_members
 from drlctl.serving.site.releases import ReleaseFolder, Way, site_key
 from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.site.local_site import find_free_port
 
 NUM_SLOW, SLOWDOWN = 20, 5.0
 DEVICES_IN_CONTEXT = 500
@@ -229,12 +230,13 @@ def main() -> None:
     keys = {f"device-{number}": OwnKey(new_seed()) for number in range(options.devices)}
     with contextlib.ExitStack() as stack:
         site = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        prepare_site(site)
+        prepare_site(site, f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
         with changing_members(site) as members:
+            members.has_open_pages = True
             for name, key in keys.items():
                 members.add(name, key.public, "device")
         release(site, first, "direct")
-        command = ["serve", "--site", str(site), "--listen", "tcp://127.0.0.1:*", "--http", "127.0.0.1:0", "--exit-with-parent"]
+        command = ["serve", "--site", str(site), "--exit-with-parent"]
         controller = Process([sys.executable, "-P", "-m", "drlctl", *command], "controller", log=site / "log")
         stack.callback(controller.stop)
         allow_open_files()  # after the controller's start, which must see to its own limit

@@ -18,9 +18,16 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.members import has_members
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import new_token, prepare_site
 
 UNSHARE = ("unshare", "--map-root-user", "--net")
 PREFIXES = {4: "10.23.{}.{}", 6: "fd23:{}::{}"}
@@ -150,20 +157,17 @@ class Network:
 
 
 class Site:
-    """The processes of drlctl on a network.  `work` keeps keys, caches and logs, and has the scenario `my.toml`."""
+    """A site on a network, with its controller on the edge's host.  `work` keeps the machines' folders and logs."""
 
-    def __init__(self, network: Network, work: Path, model_dir: Path) -> None:
+    def __init__(self, network: Network, work: Path, model_dir: Path, description: str) -> None:
         self.network = network
         self.work = work
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._model_dir = model_dir
-        if not self.keys("me").exists():
-            for user in (*PLACES, "me"):
-                make_keys(self.keys(user))
-            allow(self.keys("cloud"), "edge", self._key("edge"), ("peer",))
-            allow(self.keys("edge"), "device", self._key("device"), ("peer",))
-            for host in PLACES:
-                allow(self.keys(host), "me", self._key("me"), ("client", "trainer"))
+        self.folder = work / "controller"
+        if not has_members(self.folder):
+            (work / "my.toml").write_text(description)
+            prepare_site(self.folder, f"tcp://{network.everywhere}:{PORTS['controller']}", "localhost:0", [network.ip(*PLACES["edge"])])
+            publish(self.folder, [model_dir], description=load_scenario(work / "my.toml"))
 
     def keys(self, user: str) -> Path:
         return self.work / user / "keys"
@@ -174,29 +178,32 @@ class Site:
     def address(self, name: str) -> str:
         """Of a node or the controller, as the device's host reaches it."""
         host = "edge" if name == "controller" else name
-        return f"tcp://{self._key(host)}@{'localhost' if name == 'device' else self.network.place(host)}:{PORTS[name]}"
+        return f"tcp://{self._key(name)}@{'localhost' if name == 'device' else self.network.place(host)}:{PORTS[name]}"
 
-    def drlctl(self, host: str, user: str, *arguments: object, **options: Any) -> subprocess.Popen[bytes]:
-        """Start a command.  The user `me` has the models of whoever runs this."""
-        own = [f"DRLCTL_KEYS={self.keys(user)}", *([f"DRLCTL_CACHE={self.work / user / 'cache'}"] if user != "me" else [])]
-        return self.network.spawn(host, "env", *own, sys.executable, "-m", "drlctl", *arguments, cwd=self.work, **options)
+    def drlctl(self, host: str, *arguments: object, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a command."""
+        command = ("env", f"DRLCTL_SITE={self.folder}", sys.executable, "-m", "drlctl", *arguments)
+        return self.network.spawn(host, *command, cwd=self.work, **options)
 
-    def start_node(self, tier: str, *options: object) -> None:
-        """Start a node again.  Without --model, it has the model's folder."""
-        above = {"device": "edge", "edge": "cloud"}.get(tier)
-        model = () if "--model" in options else ("--model-dir", self._model_dir)
-        upstream = ("--upstream", self.address(above)) if above else ()
-        self.start(tier, tier, "node", "--tier", tier, "--scenario", "my.toml", "--emulate", *model, *upstream, *options)
+    def release(self, bundle: Bundle) -> str:
+        """Order a policy without a trial, and return its digest."""
+        release, _ = publish(self.folder, policies=[ModelPolicy(bundle)], way="direct")
+        return release.policies[bundle.manifest.cost_model.model].digest
 
-    def start_controller(self, bundle: Path, *options: object) -> None:
-        self.start("controller", "edge", "serve", bundle, "--older", *options)
+    def start_node(self, tier: Tier) -> None:
+        """Start a machine again.  The first time, it joins."""
+        token = [] if self.keys(tier).exists() else [new_token(self.folder, tier, 3600.0)[0]]
+        listen = f"tcp://{self.network.everywhere}:{PORTS[tier]}"
+        self.start(tier, tier, "join", *token, "--folder", tier, "--name", tier, "--listen", listen, "--http", "")
+
+    def start_controller(self) -> None:
+        self.start("controller", "edge", "serve")
 
     def start(self, name: str, host: str, *arguments: object) -> None:
         """Start a node or the controller again, and wait until it is ready."""
         self.kill(name)
-        listen = f"tcp://{self.network.everywhere}:{PORTS[name]}"
         with (self.work / f"{name}.log").open("ab") as log:
-            process = self.processes[name] = self.drlctl(host, host, *arguments, "--listen", listen, stdout=subprocess.PIPE, stderr=log)
+            process = self.processes[name] = self.drlctl(host, *arguments, stdout=subprocess.PIPE, stderr=log)
         assert process.stdout is not None
         assert json.loads(process.stdout.readline() or "{}").get("ready"), self.log(name)[-2000:]
 
@@ -209,6 +216,6 @@ class Site:
         return (self.work / f"{name}.log").read_text()
 
     @contextmanager
-    def client(self, name: str = "device", user: str = "me") -> Iterator[Session]:
+    def client(self, name: str = "device", user: str = "controller") -> Iterator[Session]:
         with Context(str(self.keys(user))) as context, Session(context, self.address(name)) as session:
             yield session

@@ -11,8 +11,8 @@ A request is the same in every row: the content of a file goes in, and the logit
     onnxruntime    in the application's process, with one thread for each caller
     socket         the limit for any server: a file on a bare socket, without protocol, checks, queue or deadline
     uvicorn        the limit for a server in Python with HTTP: the same with uvicorn
-    drlctl         `drlctl.Client`, and a device node
-    drlctl-http    the Open Inference Protocol with binary tensors, and a device node
+    drlctl         `drlctl.Client`, and the device of a site
+    drlctl-http    the Open Inference Protocol with binary tensors, and the device of a site
     drlctl-edge    the device passes the file to an edge node on the same cores
     mlserver, kserve   gRPC; they compute in threads, so that they use all cores
     litserve       HTTP, with a worker process for each core
@@ -40,6 +40,9 @@ from scipy import stats
 
 from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.node.launch import THREAD_VARIABLES
+from drlctl.serving.site.machine import NodeOptions
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import prepare_node, prepare_site
 
 PROGRAMS = str(Path(__file__).with_name("peer_programs.py"))
 DRLCTL = (sys.executable, "-m", "drlctl")
@@ -103,15 +106,23 @@ def _signal_group(process: subprocess.Popen[bytes], number: int) -> None:
 
 
 def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[str, ...]]:
-    node = (*DRLCTL, "node", "--model-dir", model_dir, "--tier")
-    here, above = (f"tcp://127.0.0.1:{number}" for number in (port, port + 1))
-    own: dict[str, list[tuple[str, ...]]] = {
-        "onnxruntime": [],
-        "drlctl": [(*node, "device", "--listen", here)],
-        "drlctl-http": [(*node, "device", "--http", f"127.0.0.1:{port}")],
-        "drlctl-edge": [(*node, "edge", "--listen", above), (*node, "device", "--listen", here, "--upstream", above)],
-    }
-    return own.get(name, [(python, PROGRAMS, "serve", name, str(port))])
+    """The commands of a row's servers, the one that computes first.  A row of drlctl is a new site."""
+    if name == "onnxruntime":
+        return []
+    if name not in OWN_ROWS:
+        return [(python, PROGRAMS, "serve", name, str(port))]
+    here, other, controller = (f"tcp://127.0.0.1:{port + offset}" for offset in range(3))
+    site = Path(os.environ["DRLCTL_MODELS"], ".sites", name)
+    prepare_site(site, controller, "127.0.0.1:0")
+    publish(site, [Path(model_dir)])
+    machines = {"device": NodeOptions(listen=here, http="")}
+    if name == "drlctl-http":
+        machines = {"device": NodeOptions(listen=other, http=f"127.0.0.1:{port}")}
+    if name == "drlctl-edge":
+        machines = {"edge": NodeOptions(listen=other), **machines}
+    for tier, options in machines.items():
+        prepare_node(site, tier, tier, options, tier)
+    return [*((*DRLCTL, "join", "--folder", str(site / tier)) for tier in machines), (*DRLCTL, "serve", "--site", str(site))]
 
 
 def add_model(model: Path, pictures: Path) -> str:

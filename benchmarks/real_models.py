@@ -15,7 +15,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout
@@ -30,6 +29,8 @@ import numpy as np
 import onnxruntime
 from PIL import Image
 
+from drlctl.runtime.node.launch import launch_nodes
+from drlctl.runtime.topology import Topology
 from drlctl.system.client import Client
 
 DRLCTL = (sys.executable, "-m", "drlctl")
@@ -309,17 +310,8 @@ def running(directory: str, num_stages: int) -> Iterator[Ask]:
     pairs = itertools.combinations_with_replacement(range(num_stages + 1), 2)
     cuts = itertools.cycle(sorted(pairs, key=lambda pair: abs(pair[1] - pair[0] - 1)))
     with ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        upstream: list[str] = []
-        for tier in ("cloud", "edge", "device"):
-            address = f"ipc://{folder}/{tier}"
-            command = [*DRLCTL, "node", "--tier", tier, "--listen", address, "--model-dir", directory, *upstream]
-            node = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-            stack.callback(node.terminate)
-            assert node.stdout is not None
-            node.stdout.readline()
-            upstream = ["--upstream", address]
-        client = stack.enter_context(Client(address))
+        nodes = stack.enter_context(launch_nodes(Topology(), Path(directory)))
+        client = stack.enter_context(Client(nodes.device_address))
 
         def ask(request: Any) -> Any:
             wanted = next(cuts)

@@ -15,7 +15,6 @@ import json
 import os
 import random
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -34,18 +33,19 @@ from drlctl import AsyncClient
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
-from drlctl.runtime.messages import ControllerReport, StatusReport
+from drlctl.runtime.keys.identity import with_key
+from drlctl.runtime.messages import ControllerReport, StatusReport, Tier
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.site.machine import NodeOptions, own_key
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.system.status import Questions, SystemStatus
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import prepare_node, prepare_site
+from drlctl.workflows.site.local_site import find_free_port
 
 RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
-NODES = {"cloud": "", "edge": "cloud", "device": "edge", "other": "edge"}
-"""Node -> the one above it."""
+NODES: dict[str, Tier] = {"cloud": "cloud", "edge": "edge", "device": "device", "other": "device"}
+DEVICES = "topology.devices={device={time_factor=20},other={}}"
 KILLED = ("controller", "cloud", "edge", "other")
 SPLIT = "fp32 x0 d1-e2"
 """The decision for a quarter of the second device's requests.  They show a mix of versions, but fail while a tier is away."""
@@ -87,12 +87,7 @@ def command_of(arguments: str) -> list[str]:
 
 
 def environment(home: Path) -> dict[str, str]:
-    return {**os.environ, "DRLCTL_KEYS": str(home / "keys"), "DRLCTL_CACHE": str(home / "cache"), "OMP_NUM_THREADS": "1"}
-
-
-def free_port() -> int:
-    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        return int(listener.getsockname()[1])
+    return {**os.environ, "DRLCTL_CACHE": str(home / "cache"), "OMP_NUM_THREADS": "1"}
 
 
 class Site:
@@ -101,38 +96,33 @@ class Site:
     def __init__(self, stack: ExitStack, folder: Path, first: Version) -> None:
         self.folder = folder
         self.site = folder / "controller"
-        self.disk = folder / "edge" / "cache"
+        self.disk = self.site / "node-edge" / "files"
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.num_kills = Counter[str]()
-        names = ("controller", *NODES)
-        for name in names:
-            make_keys(folder / name / "keys")
-        keys = {name: Keyring(folder / name / "keys").own.public for name in names}
-        self._ports = {name: free_port() for name in names}
-        self.addresses = {name: f"tcp://{keys[name]}@127.0.0.1:{self._ports[name]}" for name in names}
-        for name, above in NODES.items():
-            allow(folder / name / "keys", "controller", keys["controller"], ("controller", "trainer", "client"))
-            for host in filter(None, ("controller", above)):
-                allow(folder / host / "keys", name, keys[name], ("peer",))
+        ports = {name: find_free_port() for name in ("controller", *NODES)}
+        prepare_site(self.site, f"tcp://127.0.0.1:{ports['controller']}", "127.0.0.1:0")
+        self.addresses = {}
+        for name, tier in NODES.items():
+            listen = f"tcp://127.0.0.1:{ports[name]}"
+            machine = prepare_node(self.site, name, tier, NodeOptions(listen=listen, http=""), f"node-{name}")
+            assert machine is not None
+            self.addresses[name] = with_key(listen, own_key(self.site / f"node-{name}").public) if machine.needs_keys else listen
+            self.addresses["controller"] = machine.controller
         self.disk.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk], check=True)
         stack.callback(lambda: subprocess.run(["umount", self.disk], check=True))
         stack.callback(self._stop_all)
-        publish(self.site, [first.folder], [ModelPolicy(generalist_bundle(first.folder))])
-        for name in names:
+        publish(self.site, [first.folder], settings=[DEVICES])
+        for name in ports:
             self.start(name)
         self._questions = stack.enter_context(closing(Questions(stack.enter_context(Context(str(self.site / "keys"))), self.addresses)))
 
     def start(self, name: str) -> None:
         arguments = f"serve --site {self.site}"
         if name != "controller":
-            tier = "device" if name == "other" else name
-            arguments = f"node --tier {tier} --name {name} --released --controller {self.addresses['controller']}"
-            arguments += f" --keys {self.folder / name / 'keys'}" + (f" --upstream {self.addresses[NODES[name]]}" if NODES[name] else "")
-            arguments += " --scenario local --emulate --set topology.device.slowdown=20" if name == "device" else ""
+            arguments = f"join --folder {self.site}/node-{name}"
         with (self.folder / f"{name}.log").open("ab") as log:
-            command = command_of(f"{arguments} --listen tcp://127.0.0.1:{self._ports[name]}")
-            self.processes[name] = subprocess.Popen(command, env=environment(self.folder / name), stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(command_of(arguments), env=environment(self.folder / name), stdout=log, stderr=log)
 
     def kill(self, name: str, meanwhile: Callable[[], object] = lambda: None) -> None:
         process = self.processes[name]
@@ -247,7 +237,7 @@ def roll_onto_full_disk(site: Site, new: Version) -> None:
     release, release_file = folder.read(folder.present())
     (model,) = release.models
     needed = {file.sha256 for file in (release_file, model.manifest, *stored_files(folder.manifest(model)))}
-    for path in (site.disk / "fetched").glob("[0-9a-f]" * 64):
+    for path in site.disk.glob("[0-9a-f]" * 64):
         if path.name not in needed:
             path.unlink()
     filler = site.disk / "filler"
@@ -271,12 +261,12 @@ def damage(folder: Path, version: Version) -> None:
 
 def roll_with_damage(site: Site, present: Version, new: Version) -> None:
     """A file of the edge's release in use, and then one of the controller's candidate."""
-    site.kill("edge", lambda: damage(site.disk / "fetched", present))
+    site.kill("edge", lambda: damage(site.disk, present))
     site.until(is_settled)
     print("the edge has started with a damaged file, and has fetched it again")
 
     def publish_damaged() -> None:
-        publish(site.site, [new.folder], [ModelPolicy(generalist_bundle(new.folder))], "direct")
+        publish(site.site, [new.folder], way="direct")
         damage(site.site / "files", new)
 
     site.kill("controller", publish_damaged)

@@ -56,7 +56,7 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, RoundResults, TrainingRuns
 from drlctl.runtime.transport.link_rates import TraceRate
-from drlctl.system.cluster import NODE_ENTRY, cost_model_file
+from drlctl.serving.fallback import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.policies import learned_rule
 from drlctl.workflows.profiles.profiling import ensure_pair
 

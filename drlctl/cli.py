@@ -23,7 +23,6 @@ from drlctl.commands import (
     keys,
     models,
     move,
-    node,
     profile,
     release,
     remove,
@@ -45,8 +44,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, fit),
-    "Deploy": (up, init, join, token, remove, release, rollback, status, infer, frigate),
-    "Deploy by hand": (node, serve, keys, move),
+    "Deploy": (up, init, serve, join, token, keys, remove, release, rollback, move, status, infer, frigate),
     "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }

@@ -119,6 +119,8 @@ class SiteConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     Devices need the extra `otel`. Default: no traces."""
     max_traces_per_s: AtLeastOne = 5
     """Most traces of a device in a second: failed requests first, then the slowest."""
+    max_drift: Annotated[float, msgspec.Meta(gt=1, le=1e9)] = 2.0
+    """Factor between measured and expected times from which the queue price decides in place of a bundle; 1e9 for never."""
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -7,10 +7,9 @@ import drlctl
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("picture", type=Path, nargs="?", default=Path(__file__).with_name("seven.png"))
-parser.add_argument("--state", type=Path, help="file in which `drlctl up` publishes its addresses, if you changed it")
 arguments = parser.parse_args()
 
-with drlctl.Client(state=arguments.state) as client:
+with drlctl.Client() as client:
     for _ in range(5):
         answer = client.infer(arguments.picture)
         outcome = answer.outcome

@@ -34,7 +34,7 @@ CACHE = cache_dir()
 """Read now, because tests change the environment."""
 MAX_REPEATS = 2
 START_PROCESS = subprocess.Popen.__init__
-STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| serve .*--(exit-with-parent|verbose))")
+STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| (serve|join) .*--exit-with-parent)")
 STEAL = pytest.StashKey[StealMeter]()
 
 

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.envs.scenario import Scenario
-from drlctl.system.cluster import published_system
+from tests.drlctl.processes import up
 
 pytestmark = pytest.mark.slow
 
@@ -94,11 +93,10 @@ def test_plot_run(tmp_path: Path) -> None:
 @pytest.mark.live
 def test_ask_system(tmp_path: Path, digits_model: Path) -> None:
     """Five answers of a running system."""
-    state = tmp_path / "running.json"
-    with published_system(Scenario(name="real"), state, lambda *_: None):
-        lines = run_example("ask_system", "--state", str(state)).splitlines()
+    with up(tmp_path, "local"):
+        lines = run_example("ask_system").splitlines()
     assert len(lines) == 5
-    assert all(line.startswith("answer 7") and "ms  decision fp32 x2 d7-e7" in line for line in lines)
+    assert all(line.startswith("answer 7") and "ms  decision " in line for line in lines)
 
 
 @pytest.mark.live

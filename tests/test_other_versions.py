@@ -148,7 +148,7 @@ def test_a_device_with_a_refused_edge_and_controller_answers_alone(digits_model:
 @pytest.mark.live
 def test_a_controller_refuses_another_version_and_shows_its_own(tmp_path: Path) -> None:
     save_bundle(make_bundle(), tmp_path / "bundle")
-    with daemon(tmp_path / "bundle") as process, asker(process.address) as device:
+    with daemon(tmp_path / "site", tmp_path / "bundle") as process, asker(process.address, process.keys) as device:
         for _ in range(3):
             device.send([NEWER + PING])
             until(lambda: device.dealer.recv() == [NOTICE])

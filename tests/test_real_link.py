@@ -6,7 +6,6 @@ The device's host is a process of its own, which runs this module.
 from __future__ import annotations
 
 import itertools
-import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -16,11 +15,9 @@ import numpy as np
 import pytest
 
 from benchmarks.network import Network, Site, become_device, why_impossible
-from drlctl.agents.learned.bundle import save_bundle
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import ControllerReport, Decision, Outcome, StatusQuery
 from drlctl.runtime.transport.session import Session
 from tests.drlctl.bundles import make_bundle
@@ -29,7 +26,7 @@ from tests.drlctl.processes import until
 MODEL = "digits-cnn"
 IMAGE = np.zeros((1, 1, 64, 64), np.uint8)
 LIMIT_S = 60.0
-SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\n'
+SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\nsite.max_drift = 1e9\n'
 """A peer may be silent for a second, because the host may be busy.  The buffer holds four."""
 
 
@@ -59,29 +56,25 @@ def deep_buffer(site: Site, model_dir: Path) -> None:
 
 def far_controller(site: Site, _: Path) -> None:
     """The device gets a policy and its successor from a controller that it could not ask in time, and keeps it and its model."""
-    key = Keyring(site.keys("me")).own
-    first = save_bundle(make_bundle(seed=1), site.work / "bundle", key).manifest.digest
-    site.start_controller(site.work / "bundle", "--max-drift", "inf")
-    options = ("--controller", site.address("controller"))
-    site.start_node("device", *options)
+    first = {MODEL: site.release(make_bundle(seed=1))}
     site.network.set_link(20, round_trip_s=0.1)
     with site.client() as device, site.client("controller") as controller:
-        until(lambda: device.status().policy.digests.get(MODEL) == first, LIMIT_S)
+        until(lambda: device.status().policy.digests == first, LIMIT_S)
         outcomes = [device.infer(MODEL, IMAGE, LIMIT_S)]
-        second = save_bundle(make_bundle(seed=2), site.work / "bundle", key).manifest.digest
-        site.processes["controller"].send_signal(signal.SIGHUP)
-        until(lambda: outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S)) or device.status().policy.digests.get(MODEL) == second, LIMIT_S)
+        second = {MODEL: site.release(make_bundle(seed=2))}
+        until(lambda: outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S)) or device.status().policy.digests == second, LIMIT_S)
         assert_by_policy(outcomes)
         numbers = itertools.count()
         until(lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes), LIMIT_S)
-        kept = ArtifactStore(site.work / "device/cache/fetched", 0)
+        kept = ArtifactStore(site.work / "device/files", 0)
         name = f"device release of {split_address(site.address('controller'))[1]}"
-        until(lambda: b'"number":2' in (kept.read(kept.named(name)) or b""), LIMIT_S)
+        until(lambda: b'"number":3' in (kept.read(kept.named(name)) or b""), LIMIT_S)
     site.network.set_link(20, loss=1.0)
-    site.start_node("device", *options)
+    site.start_node("device")
     with site.client() as device:
         assert_by_policy([device.infer(MODEL, IMAGE, LIMIT_S)])
-        assert device.status().policy.trouble == f"does not reach its controller, and decides with bundle {second[:12]}"
+        assert device.status().policy.trouble.startswith("does not reach its controller")
+        assert device.status().policy.digests == second
 
 
 def assert_by_policy(outcomes: list[Outcome]) -> None:
@@ -96,9 +89,9 @@ def ask(controller: Session, request_id: int) -> ControllerReport:
 def main(story: str, ip_version: str, work: str, model_dir: str) -> None:
     become_device()
     with ExitStack() as stack:
-        site = Site(Network(stack, int(ip_version)), Path(work), Path(model_dir))
-        (site.work / "my.toml").write_text(SCENARIO)
-        for tier in ("cloud", "edge") if story == "far_controller" else ("edge",):
+        site = Site(Network(stack, int(ip_version)), Path(work), Path(model_dir), SCENARIO)
+        site.start_controller()
+        for tier in ("edge", "device"):
             site.start_node(tier)
         {"deep_buffer": deep_buffer, "far_controller": far_controller}[story](site, Path(model_dir))
 

@@ -1,4 +1,4 @@
-"""Policy bundles: trained policies as folders with `manifest.json`, `weights.safetensors`, and `signature.json` if signed.
+"""Policy bundles: trained policies as folders with `manifest.json` and `weights.safetensors`.
 
 A bundle is data, and loading it runs no code.  The manifest contains the network's shape, the cost model of the candidate decisions
 (the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import stat
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -21,7 +20,6 @@ from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
-from drlctl.agents.learned.signature import MAX_SIGNATURE_BYTES, SIGNATURE_NAME, check_signature, sign
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
@@ -32,7 +30,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import open_regular, replace_directory
-from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.newer_data import has_unknown_name, newer_file_text, unknown_fields
 
 MANIFEST_NAME = "manifest.json"
@@ -103,12 +100,10 @@ class BundleFiles(NamedTuple):
 
     manifest: bytes
     weights: bytes
-    signature: bytes
-    """Empty if the bundle is not signed."""
 
     def by_name(self) -> dict[str, bytes]:
         """Name of each file -> its content."""
-        return {name: data for name, data in zip((MANIFEST_NAME, WEIGHTS_NAME, SIGNATURE_NAME), self, strict=True) if data}
+        return {MANIFEST_NAME: self.manifest, WEIGHTS_NAME: self.weights}
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,8 +112,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     manifest: BundleManifest
     arrays: dict[str, Float32]
     """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
-    is_trusted: bool = False
-    """Whether it was signed with a trusted key."""
     files: BundleFiles | None = None
     """As they were read or written; None for a bundle that has been neither."""
 
@@ -234,33 +227,30 @@ def _taus(taus: tuple[int, ...]) -> str:
     return f"tau among {', '.join(map(str, taus))}" if taus else "no tau"
 
 
-def pack_bundle(bundle: Bundle, key: OwnKey | None = None) -> Bundle:
-    """The bundle with its digests and its files, signed with `key`, if given."""
+def pack_bundle(bundle: Bundle) -> Bundle:
+    """The bundle with its digests and its files."""
     weights = pack_tensors(dict(sorted(bundle.arrays.items())))
     manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
     manifest = msgspec.structs.replace(manifest, digest=_manifest_digest(manifest))
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
-    files = BundleFiles(text, weights, sign(text, key) if key is not None else b"")
-    return msgspec.structs.replace(bundle, manifest=manifest, is_trusted=key is not None, files=files)
+    files = BundleFiles(text, weights)
+    return msgspec.structs.replace(bundle, manifest=manifest, files=files)
 
 
-def save_bundle(bundle: Bundle, path: Path, key: OwnKey | None = None) -> Bundle:
+def save_bundle(bundle: Bundle, path: Path) -> Bundle:
     """Write a bundle atomically, and return it as `pack_bundle` does.
 
     Raises OSError and leaves the old bundle intact when writing fails.
     """
-    packed = pack_bundle(bundle, key)
+    packed = pack_bundle(bundle)
     assert packed.files is not None
     replace_directory(path, packed.files.by_name())
     return packed
 
 
-def load_bundle(path: Path, signers: Collection[str] | None = None) -> Bundle:
-    """Read and verify a bundle.  `signers`: public keys, one of which must have signed it; None: a signature does not matter.
-
-    Raises InvalidBundle.
-    """
-    return open_bundle(read_bundle(path), path, signers)
+def load_bundle(path: Path) -> Bundle:
+    """Read and verify a bundle.  Raises InvalidBundle."""
+    return open_bundle(read_bundle(path), path)
 
 
 def read_bundle(path: Path) -> BundleFiles:
@@ -268,16 +258,13 @@ def read_bundle(path: Path) -> BundleFiles:
     return BundleFiles(
         _read(path / MANIFEST_NAME, MAX_MANIFEST_BYTES),
         _read(path / WEIGHTS_NAME, MAX_WEIGHTS_BYTES),
-        _read(path / SIGNATURE_NAME, MAX_SIGNATURE_BYTES) if (path / SIGNATURE_NAME).exists() else b"",
     )
 
 
-def open_bundle(files: BundleFiles, path: Path, signers: Collection[str] | None = None) -> Bundle:
-    """Verify the files of a bundle, which errors call `path`.  `signers` as for `load_bundle`.  Raises InvalidBundle."""
+def open_bundle(files: BundleFiles, path: Path) -> Bundle:
+    """Verify the files of a bundle, which errors call `path`.  Raises InvalidBundle."""
     if len(files.manifest) > MAX_MANIFEST_BYTES:
         raise InvalidBundle(f"{path / MANIFEST_NAME} has {len(files.manifest)} bytes, at most {MAX_MANIFEST_BYTES} are allowed")
-    if signers is not None:
-        check_signature(files.manifest, files.signature, path, signers)
     manifest, written = _decode_manifest(files.manifest, path)
     _check_manifest(manifest, written, path)
     digest = _sha256(files.weights)
@@ -291,7 +278,7 @@ def open_bundle(files: BundleFiles, path: Path, signers: Collection[str] | None 
         arrays["candidate_weight"] = arrays["candidate_weight"][:, : len(CANDIDATE_FIELDS)].copy()
         network = msgspec.structs.replace(manifest.network, candidate_size=len(CANDIDATE_FIELDS))
         manifest = msgspec.structs.replace(manifest, network=network, feature_schema=schema_of(manifest.cost_model))
-    return Bundle(manifest=manifest, arrays=arrays, is_trusted=signers is not None, files=files)
+    return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
 def _read(path: Path, limit: int) -> bytes:

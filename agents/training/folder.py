@@ -22,7 +22,6 @@ from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json, write_atomically, write_json
-from drlctl.runtime.keys.keyring import own_key
 
 if TYPE_CHECKING:  # reports read the curve without the `train` extra
     from stable_baselines3.common.base_class import BaseAlgorithm
@@ -107,8 +106,8 @@ class TrainingFolder:
         write_json(self.path / RUN_NAME, request)
 
     def save_bundle(self, bundle: Bundle) -> Bundle:
-        """Save the best bundle, signed if this user has a key, and return it with its digests filled in."""
-        return save_bundle(bundle, self.bundle_path, own_key())
+        """Save the best bundle, and return it with its digests filled in."""
+        return save_bundle(bundle, self.bundle_path)
 
     def load_bundle(self) -> Bundle:
         """Load the best bundle so far.  Raises InvalidBundle."""

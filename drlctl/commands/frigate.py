@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import DeviceOption, MaxSimilarityOption, StateOption, TenantOption
+from drlctl.commands.options import DeviceOption, MaxSimilarityOption, TenantOption
 from drlctl.console.output import print_line
 
 
@@ -33,7 +33,6 @@ def command(
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Let other hosts send frames, and connect to a device on another host, without keys.")
     ] = False,
-    state: StateOption = None,
 ) -> None:
     """Be a detector for Frigate, through its ZeroMQ plugin.
 
@@ -56,7 +55,7 @@ def command(
         received=accept_models,
         insecure=insecure,
     )
-    with Client(address, state, insecure) as client:
+    with Client(address, insecure) as client:
         server = FrigateServer(config, client)
         with stopping_on_signals(server.stop):
             print_line({"ready": True, "address": server.address})

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import msgspec
 import typer
 
-from drlctl.commands.options import DeviceOption, InsecureOption, JsonOption, MaxSimilarityOption, StateOption, TenantOption
+from drlctl.commands.options import DeviceOption, InsecureOption, JsonOption, MaxSimilarityOption, TenantOption
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_table, print_text
 
 if TYPE_CHECKING:
@@ -50,12 +50,14 @@ def command(
         str,
         typer.Option(
             help="Decision to carry out, as this command prints it: 'int8 x1 d2-e5' runs variant int8 to exit 1, stages 0 and 1 on the"
-            " device, 2 to 4 on the edge and the rest in the cloud [default: the controller decides]."
+            " device, 2 to 4 on the edge and the rest in the cloud [default: the policy decides]."
         ),
     ] = "",
     deadline: Annotated[
         float | None,
-        typer.Option(min=0.001, show_default=False, help="Deadline of the answer, in seconds [default: 2, or the scenario's if longer]."),
+        typer.Option(
+            min=0.001, show_default=False, help="Deadline of the answer, in seconds [default: the site's; at least 2 if emulated]."
+        ),
     ] = None,
     index: Annotated[int, typer.Option(min=0, help="Number of the example in a file of arrays, from 0.")] = 0,
     ink: Annotated[
@@ -77,7 +79,6 @@ def command(
         typer.Option(min=1, help="Number of requests [default: 2000 with --rate, and all frames of a video].", show_default=False),
     ] = None,
     insecure: InsecureOption = False,
-    state: StateOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Send a picture, arrays or a video through a running system.
@@ -95,7 +96,7 @@ def command(
     options = RequestOptions(
         model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
     )
-    with Client(address, state, insecure) as client:
+    with Client(address, insecure) as client:
         if is_video(data):
             if rate is not None or output is not None:
                 raise typer.BadParameter("--rate and --output are for a single input, not for a video")

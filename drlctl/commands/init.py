@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from drlctl.commands.options import BundleOption, MachineNameOption, ProviderOption, ServiceOption, SiteOption
+from drlctl.commands.options import (
+    BundleOption,
+    ControllerHttpOption,
+    ControllerListenOption,
+    HostsOption,
+    MachineNameOption,
+    ProviderOption,
+    ServiceOption,
+    SiteOption,
+)
 from drlctl.commands.token import VALID_HOURS, print_join_line
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine, note, print_text
@@ -37,13 +46,7 @@ def command(
     ] = None,
     name: MachineNameOption = "",
     bundle: BundleOption = None,
-    address: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="HOST",
-            help="Name or address under which the others reach this machine; may be repeated [default: the addresses of its interfaces].",
-        ),
-    ] = None,
+    address: HostsOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -53,8 +56,8 @@ def command(
             " one [default: none].",
         ),
     ] = None,
-    listen: Annotated[str, typer.Option(help="Address of the controller [default: tcp://0.0.0.0:7003].")] = "",
-    http: Annotated[str, typer.Option(help="HOST:PORT of the live page and /metrics, with HTTPS [default: 0.0.0.0:7103].")] = "",
+    listen: ControllerListenOption = "",
+    http: ControllerHttpOption = "",
     node_listen: Annotated[str | None, typer.Option(help="Address of the node [default: as in `drlctl join`].")] = None,
     node_http: Annotated[str | None, typer.Option(help="HOST:PORT of the node's pages [default: as in `drlctl join`].")] = None,
     provider: ProviderOption = None,
@@ -68,16 +71,14 @@ def command(
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.serving.site.folder import NODE_NAME, site_dir
-    from drlctl.serving.site.machine import NodeOptions, check_host, machine_name
+    from drlctl.serving.site.folder import NODE_NAME, lasting_site_dir
+    from drlctl.serving.site.machine import NodeOptions, machine_name
     from drlctl.workflows.site import founding, services
 
     require_posix()
     configure()
-    folder = (site or site_dir()).absolute()
+    folder = (site or lasting_site_dir()).absolute()
     name = machine_name(name)
-    for host in address or ():
-        check_host(host)
     if service:
         services.check_systemd()
     with ProgressLine() as progress:

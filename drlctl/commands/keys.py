@@ -9,7 +9,6 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import JsonOption
-from drlctl.console.completion import complete_bundle
 from drlctl.console.output import note, print_json, print_line, print_table, print_text
 
 ROLES = (
@@ -88,18 +87,3 @@ def revoke_command(
     from drlctl.runtime.keys.keyring import keys_dir, revoke
 
     note(f"revoked {revoke(keys or keys_dir(), name).key}")
-
-
-@app.command("sign")
-def sign_command(
-    bundle: Annotated[Path, typer.Argument(help="Trained policy, as `drlctl train` writes it.", autocompletion=complete_bundle)],
-    keys: FolderOption = None,
-) -> None:
-    """Sign a policy with the key of this host or user.
-
-    `drlctl train` signs the policies that it writes, if there is a key.  A controller with keys refuses others.
-    """
-    from drlctl.agents.learned.bundle import load_bundle, save_bundle
-    from drlctl.runtime.keys.keyring import Keyring, keys_dir
-
-    save_bundle(load_bundle(bundle), bundle, Keyring(keys or keys_dir()).own)

@@ -5,15 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
 from drlctl.runtime.errors import InvalidConfig
-
-if TYPE_CHECKING:
-    from drlctl.serving.http_status import PagesConfig
 
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
@@ -29,13 +26,6 @@ ScenarioOrSiteArgument = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON value on stdout and nothing else there.")]
 WideOption = Annotated[bool, typer.Option("--wide", help="Print all columns of tables, even if they do not fit the terminal.")]
-StateOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--state",
-        help="File in which `drlctl up` publishes its addresses [default: running.json in $DRLCTL_RUNTIME or /tmp/drlctl-UID].",
-    ),
-]
 InsecureOption = Annotated[
     bool,
     typer.Option(
@@ -44,23 +34,20 @@ InsecureOption = Annotated[
         " requests, start training jobs and read all messages.",
     ),
 ]
-KeysOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--keys",
-        help="Folder of `drlctl keys`. Only the keys that are allowed there can then connect [default: $DRLCTL_KEYS or"
-        " ~/.config/drlctl/keys if other hosts can reach the address, else none].",
-    ),
-]
-CertificateOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--certificate",
-        help="PEM file with a certificate and its private key, for HTTPS; required if other hosts can reach --http [default: none].",
-    ),
-]
 SiteOption = Annotated[
     Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site].")
+]
+ControllerListenOption = Annotated[str, typer.Option("--listen", help="Address of the controller [default: tcp://0.0.0.0:7003].")]
+ControllerHttpOption = Annotated[
+    str, typer.Option("--http", help="HOST:PORT of the live page and /metrics, with HTTPS [default: 0.0.0.0:7103].")
+]
+HostsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--address",
+        metavar="HOST",
+        help="Name or address under which the others reach this machine; may be repeated [default: the addresses of its interfaces].",
+    ),
 ]
 MachineNameOption = Annotated[
     str, typer.Option("--name", help="Name of this machine in the site, when it joins [default: the host's name].")
@@ -104,7 +91,7 @@ ProviderOption = Annotated[
     ),
 ]
 DeviceOption = Annotated[
-    str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: that of the running `drlctl up`].")
+    str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: the one that runs on this host].")
 ]
 TenantOption = Annotated[str, typer.Option("--tenant", help="Tenant whose share of the nodes requests use [default: the first].")]
 MaxSimilarityOption = Annotated[
@@ -157,14 +144,11 @@ RayOption = Annotated[
         help="Run on this Ray cluster: HOST:PORT, or `auto` for the one that this host belongs to [default: on this host alone].",
     ),
 ]
-MaxDriftOption = Annotated[
-    float, typer.Option(help="Factor between measured and expected times from which the queue price decides; inf for never.")
-]
 OwnPolicyOption = Annotated[
     str,
     typer.Option(
         "--policy",
-        help="Policy that decides without a bundle: a name like `generalist`, or your own, module:Class or FILE.py:Class [default: none].",
+        help="Policy that decides without a bundle: a rule's name, module:Class, FILE.py:Class or AGENT.zip [default: the generalist].",
     ),
 ]
 OutOption = Annotated[Path, typer.Option("--out", help="Folder in which the run gets a folder of its own.")]
@@ -179,15 +163,6 @@ def split_names(text: str) -> tuple[str, ...]:
 def as_options(settings: Sequence[str] | None) -> str:
     """` --set KEY=VALUE` for each setting, to follow the scenario in a suggested command."""
     return "".join(f" --set {shlex.quote(setting)}" for setting in settings or ())
-
-
-def pages_config(http: str, certificate: Path | None, keys: Path | None, insecure: bool, *others: str) -> PagesConfig:
-    """The protection of --http.  `others`: further addresses of the process, which need keys if other hosts can reach them."""
-    from drlctl.runtime.transport.sockets import find_keys
-    from drlctl.serving.http_status import PagesConfig
-
-    keys = find_keys(keys, insecure, *others, f"http://{http}")
-    return PagesConfig(address=http, keys=keys, certificate=certificate, insecure=insecure)
 
 
 def read_classes(path: Path) -> tuple[str, ...]:

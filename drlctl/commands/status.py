@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption, StateOption
+from drlctl.commands.options import InsecureOption, JsonOption
 from drlctl.console.output import print_json, print_line
 
 if TYPE_CHECKING:
@@ -28,12 +28,11 @@ def command(
     address: Annotated[
         list[str] | None,
         typer.Option(
-            help="Address of a node or controller, as it prints it; may be repeated [default: those of `drlctl up`, or of the site]."
+            help="Address of a node or controller, as it prints it; may be repeated [default: this host's, and their controller]."
         ),
     ] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on until Ctrl-C, with the requests of the last 10 s.")] = False,
     insecure: InsecureOption = False,
-    state: StateOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show a running system on one screen, and what is down.
@@ -42,10 +41,11 @@ def command(
     is 1.  With --json and --watch, each line is a JSON value.
     """
     from drlctl.runtime.transport.sockets import Context
-    from drlctl.system.status import Questions, find_processes
+    from drlctl.serving.site.local_nodes import find_processes
+    from drlctl.system.status import Questions
     from drlctl.system.status_screen import print_status
 
-    addresses, keys = ({one: one for one in address}, "") if address else find_processes(state)
+    addresses, keys = ({one: one for one in address}, "") if address else find_processes()
     with Context(keys, insecure) as context, closing(Questions(context, addresses)) as questions:
         if watch:
             with suppress(KeyboardInterrupt):

@@ -3,34 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import (
-    BundleOption,
-    CertificateOption,
-    MaxDriftOption,
-    ModelOption,
-    OutOption,
-    ProfileOption,
-    SetOption,
-    StateOption,
-    pages_config,
-)
-from drlctl.console.completion import complete_scenario
+from drlctl.commands.options import BundleOption, OutOption, OwnPolicyOption, SetOption
+from drlctl.console.completion import complete_model, complete_scenario
 from drlctl.console.output import ProgressLine, note, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.agents.learned.bundle import Bundle
-    from drlctl.envs.pairing import Pair
     from drlctl.envs.scenario import Scenario
-    from drlctl.runtime.messages import TauSpec
-    from drlctl.runtime.node.launch import Process
-    from drlctl.system.cluster import PublishedSystem
-    from drlctl.system.monitor import SystemHealth
+    from drlctl.runtime.node.launch import RunningNodes
 
 
 def command(
@@ -44,179 +32,119 @@ def command(
         ),
     ] = "",
     settings: SetOption = None,
-    model: ModelOption = "",
-    bundle: BundleOption = None,
-    controller: Annotated[
-        str, typer.Option(help="Address of a running `drlctl serve` that decides, instead of --bundle [default: none].")
-    ] = "",
-    profile: ProfileOption = None,
-    http: Annotated[
-        str, typer.Option(help="HOST:PORT for requests over HTTP, and of the live page; port 0 is a free one.")
-    ] = "127.0.0.1:0",
-    keys: Annotated[
-        Path | None,
+    model: Annotated[
+        list[str] | None,
         typer.Option(
-            help="Folder of `drlctl keys`, whose token --http then needs [default: $DRLCTL_KEYS or ~/.config/drlctl/keys if other hosts can"
-            " reach it, else none]."
+            help="Model to serve; may be repeated. If the first is slower than the scenario's, its times are stretched [default: that of"
+            " the bundle, or else the scenario's].",
+            autocompletion=complete_model,
         ),
     ] = None,
-    certificate: CertificateOption = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="Let other hosts use --http without a token and without HTTPS.")] = False,
-    max_drift: MaxDriftOption = 2.0,
-    state: StateOption = None,
+    bundle: BundleOption = None,
+    policy: OwnPolicyOption = "",
+    http: Annotated[
+        str,
+        typer.Option(help="HOST:PORT for requests and of the live page; port 0 is a free one. Other hosts need HTTPS and the token."),
+    ] = "127.0.0.1:0",
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
     workload: Annotated[
         bool, typer.Option("--workload/--no-workload", help="If the scenario trains its model, send its requests, with labels.")
     ] = True,
     out: OutOption = Path("runs"),
 ) -> None:
-    """Run the device, edge and cloud of a scenario on this host.
+    """Run a site on this host: controller, device, edge and cloud.
 
-    A policy decides where each request is computed: that of --bundle or --controller, or else the generalist, which comes with
-    drlctl.  It uses the model's profile, or else the speeds that the nodes measure.
+    The scenario is the site's description, and says what is emulated.  The device decides with --bundle or --policy, or else with the
+    generalist, which comes with drlctl.  `drlctl infer`, `status`, `release` and the other commands of a site find it.
 
-    Send requests with `drlctl infer`, or to the --http address, where a browser also shows a live page.  The nodes run until Ctrl-C or
-    SIGTERM, and one that crashes is restarted.  If stdout is no terminal, it gets one JSON line with the addresses when they are ready.
+    A process that crashes starts again.  Ctrl-C or SIGTERM stops the site and deletes it.  If stdout is no terminal, it gets one JSON line
+    with the addresses when they are ready.
 
     If the scenario has a training job, a folder in --out gets its weights.  If the job trains the served model, as in `train-and-serve`,
     each better version is released while requests go on.
     """
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.envs.scenario import load_scenario
-    from drlctl.fronts.http.front import HttpFront
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
-    from drlctl.serving.controller.served import served_bundle, served_site
-    from drlctl.system.cluster import published_system
-    from drlctl.system.monitor import SystemHealth
-    from drlctl.system.profiles import find_pair
-    from drlctl.system.state import check_unpublished, state_path
-    from drlctl.workflows.jobs.beside_requests import attending_job, temporary_site
-    from drlctl.workflows.profiles.profiling import scenario_of
+    from drlctl.runtime.host.platforms import require_posix
+    from drlctl.serving.http_server import parse_host_port
+    from drlctl.serving.model_policy import ModelPolicy
+    from drlctl.serving.site.folder import occupy, site_dir, temporary_site_dir
+    from drlctl.system.restarts import keep_running
+    from drlctl.workflows.comparison.policies import learned_rule
+    from drlctl.workflows.jobs.beside_requests import attend_job
+    from drlctl.workflows.site.local_site import find_free_port, launch_site
 
+    require_posix()
     configure()
     trained = load_bundle(bundle) if bundle is not None else None
-    chosen = load_scenario(scenario or _default_scenario(trained, model, profile), settings=settings)
-    pages = pages_config(http, certificate, keys, insecure)
-    path = state_path(state)
+    chosen = _choose_scenario(scenario, settings, model or [], trained)
+    policies = []
+    tau = None
+    if trained is not None:
+        if policy and not chosen.other_models:
+            raise typer.BadParameter(f"the bundle decides for {chosen.model}; give only one of the two", param_hint="--policy")
+        policies.append(ModelPolicy(trained))
+        tau = learned_rule(trained, chosen)
+    if not parse_host_port(http)[1]:
+        http = f"{http.rpartition(':')[0]}:{find_free_port()}"
     logs = (logs or log_dir()).absolute()
-    check_unpublished(path)
-    model = model or (trained.manifest.cost_model.model if trained is not None else "")
-    pair = find_pair(chosen, model, profile)
-    if pair is not None:
-        pair.profile.check_runs_live()
+    folder = temporary_site_dir().absolute()
     with contextlib.ExitStack() as stack:
-        with ProgressLine() as progress:
-            chosen = pair.scenario if pair is not None else scenario_of(chosen, model or chosen.model, progress)
-        tau = _tau_rule(trained, chosen) if trained is not None else None
-        note(f"decisions by {_decider(bundle, controller)}; logs in {logs}")
-        options = ["--http", "127.0.0.1:0", "--max-drift", str(max_drift)]
-        site = cost_model = daemon = None
-        if _releases_versions(chosen, controller):
-            with ProgressLine() as progress:
-                site = stack.enter_context(temporary_site(chosen, trained, progress))
-            daemon = stack.enter_context(served_site(site, logs, options))
-        else:
-            cost_model = stack.enter_context(_cost_model(chosen, pair if profile is not None and bundle is not None else None, bundle))
-            if bundle or not controller:
-                daemon = stack.enter_context(served_bundle(bundle or cost_model, logs, options))
-        controller = str(daemon.ready["address"]) if daemon is not None else controller
-        health = SystemHealth()
-        front = stack.enter_context(contextlib.closing(HttpFront(pages, health, str(daemon.ready["http"]) if daemon is not None else "")))
-        with ProgressLine() as progress:
-            system = stack.enter_context(
-                published_system(
-                    chosen, path, progress, cost_model=cost_model, controller=controller, tau=tau, logs=logs, released=site is not None
-                )
-            )
+        stack.enter_context(occupy(folder.parent, "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE"))
+        shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        note(f"decisions by {bundle or policy or 'the generalist, which comes with drlctl'}; logs in {logs}")
+        nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, folder=folder, logs=logs))
         note(*chosen.topology.emulation_notice())
-        front.open("", chosen.models, state=path)
-        health.system = system
-        stack.enter_context(attending_job(chosen, system, site, out, sends_workload=workload))
-        _print_ready(system, path, logs, front.address)
-        _run(system, path, daemon, health)
+        if site_dir().absolute() != folder:
+            note(f"other commands mean the site that runs in {site_dir()}; for this one, set DRLCTL_SITE={folder}")
+        stack.enter_context(attend_job(chosen, nodes, tau, folder, out, sends_workload=workload))
+        keep_running(nodes.processes.values(), lambda: _print_ready(chosen, nodes, folder, logs))
+        note("stopping")
 
 
-def _cost_model(scenario: Scenario, pair: Pair | None, bundle: Path | None) -> contextlib.AbstractContextManager[Path]:
-    """The file or bundle with the device's cost model: that of the profile, else the bundle's, else the generalist's."""
-    from drlctl.envs.cost.model import build_cost_model
-    from drlctl.system.cluster import cost_model_file
-    from drlctl.workflows.generalist import generalist_folder
+def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str], trained: Bundle | None) -> Scenario:
+    """The scenario with all its models, which are built if needed.  The model of the bundle is the first.
 
-    if pair is not None:
-        return cost_model_file(build_cost_model(pair.profile, scenario))
-    return contextlib.nullcontext(bundle) if bundle is not None else generalist_folder(scenario)
+    By default, a policy runs in the scenario that it was trained for, and an application's model at the speed of this host.
+    """
+    from msgspec.structs import replace
 
+    from drlctl.envs.scenario import load_scenario, shipped_scenarios
+    from drlctl.runtime.models.build import ensure_models
+    from drlctl.workflows.profiles.profiling import scenario_of
 
-def _releases_versions(scenario: Scenario, controller: str) -> bool:
-    """Whether the versions of the scenario's job come into use.  If its job trains the model in vain, a note says why."""
-
-    if not scenario.trains_its_model:
-        return False
-    obstacle = "--controller" if controller else ""
-    if obstacle:
-        note(f"the job trains {scenario.model}, but with {obstacle} the nodes keep its first version")
-    return not obstacle
-
-
-def _run(system: PublishedSystem, state: Path, daemon: Process | None, health: SystemHealth) -> None:
-    """Keep the processes running until SIGINT or SIGTERM."""
-    from drlctl.system.monitor import Watch, job_line, until_stopped
-
-    try:
-        until_stopped(Watch(system, state, daemon))
-    finally:
-        health.system = None
-        if system.job is not None:
-            note(job_line(system.job.report))
-    note("stopping")
-
-
-def _default_scenario(trained: Bundle | None, model: str, profile: Path | None) -> str:
-    """A policy runs in the scenario that it was trained for, and an application's model at the speed of this host."""
-    from drlctl.envs.scenario import shipped_scenarios
-
-    if trained is not None and trained.manifest.provenance.scenario in shipped_scenarios():
-        return trained.manifest.provenance.scenario
-    return "local" if model and trained is None and profile is None else "congested"
-
-
-def _tau_rule(trained: Bundle, scenario: Scenario) -> TauSpec | None:
-    """The rule for tau beside the bundle.  Raises InvalidBundle if the bundle does not fit the scenario or the built model."""
-    from drlctl.runtime.artifacts.manifest import load_manifest
-    from drlctl.runtime.models.build import ensure_model
-    from drlctl.workflows.comparison.policies import learned_rule
-
-    tau = learned_rule(trained, scenario)
+    default = "local" if models and trained is None else "congested"
+    if trained is not None:
+        models = [trained.manifest.cost_model.model, *models]
+        if trained.manifest.provenance.scenario in shipped_scenarios():
+            default = trained.manifest.provenance.scenario
+    scenario = load_scenario(name or default, settings=settings)
+    first, *others = dict.fromkeys([*(models or [scenario.model]), *scenario.other_models])
     with ProgressLine() as progress:
-        trained.check_built(load_manifest(ensure_model(scenario.model, progress=progress)))
-    return tau
+        ensure_models([first, *others], progress)
+        return replace(scenario_of(scenario, first, progress), other_models=tuple(others))
 
 
-def _print_ready(system: PublishedSystem, state: Path, logs: Path, page: str) -> None:
+def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
     """Tell a user the next command, and a program the addresses."""
+    page = str(nodes.processes[scenario.topology.names("device")[0]].ready["http"])
+    if page.startswith("https:"):
+        note(f"{page} has the certificate http.crt, and needs the token http.token, both in {folder}/node/keys")
     if sys.stdout.isatty():
         print_text(f"live page: {page}")
-        print_text(f"requests:  curl --data-binary @FILE {page}/v2/models/{system.state.model}/infer")
+        print_text(f"requests:  curl --data-binary @FILE {page}/v2/models/{scenario.model}/infer")
         print_text("ready, until Ctrl-C; next, in a second terminal: drlctl infer FILE")
         return
     print_line(
         {
             "ready": True,
-            "scenario": system.state.scenario,
-            "addresses": system.state.addresses,
+            "scenario": scenario.name,
+            "addresses": nodes.addresses,
             "page": page,
-            "pids": system.nodes.pids,
-            "state": str(state),
+            "pids": nodes.pids,
+            "site": str(folder),
             "logs": str(logs),
         }
     )
-
-
-def _decider(bundle: Path | None, controller: str) -> str:
-    """The policy that decides requests, and why."""
-    if bundle is not None:
-        return f"the policy {bundle}"
-    if controller:
-        return f"the controller at {controller}"
-    return "the generalist, which comes with drlctl; train a policy for this scenario with `drlctl train` and pass it with --bundle"

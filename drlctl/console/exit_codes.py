@@ -44,7 +44,7 @@ EXIT_CODES: dict[int, str] = {
 """Exit code -> its meaning, for every command."""
 
 _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
-    (PeerLost, "`drlctl up` in another terminal starts device, edge and cloud, `drlctl serve BUNDLE` a controller"),
+    (PeerLost, "`drlctl up` in another terminal starts a site on this host, and `drlctl status` shows what is down"),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
     (InvalidModel, "docs/how-to/own-network-and-data.md lists what a network needs to be cut"),
     (MissingExtra, "docs/how-to/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),

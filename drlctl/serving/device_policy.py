@@ -13,28 +13,22 @@ import logging
 import time
 from collections import deque
 from collections.abc import Sequence
-from pathlib import Path
 from weakref import WeakValueDictionary
 
 import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision
-from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.runtime.protocol.policy import DevicePolicy, OwnDecision
+from drlctl.runtime.protocol.policy import OwnDecision
 from drlctl.serving.choosers import Chooser, ChooserProcess, find_allowed
 from drlctl.serving.drift import MAX_DRIFT, DriftWatch
-from drlctl.serving.generalist import generalist_for
 from drlctl.serving.model_policy import ModelPolicy, open_policy
 
 log = logging.getLogger(__name__)
@@ -113,9 +107,8 @@ class RunningPolicy:
 class PolicyLoader:
     """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/protocol/policy.py)."""
 
-    def __init__(self, config: NodeConfig, scenario: Scenario | None = None) -> None:
+    def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._scenario = scenario
         self._running = WeakValueDictionary[object, RunningPolicy]()
 
     def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> RunningPolicy:
@@ -124,17 +117,6 @@ class PolicyLoader:
         running = self._running.get(key) or self._start(open_policy(chooser, files), manifest, max_drift)
         self._running[key] = running
         return running
-
-    def own(self, models: Sequence[Manifest]) -> dict[str, DevicePolicy]:
-        """The device's own bundle, else the generalist if it has a scenario.  Raises InvalidBundle or InvalidProfile."""
-        keys = self._config.signers_dir
-        if self._config.bundle:
-            bundle = load_bundle(Path(self._config.bundle), Keyring(keys).signers() if keys is not None else None)
-        elif self._scenario is not None:
-            bundle = generalist_for(manifest_profile(models[0]), self._scenario) if models else None
-        else:
-            return {}
-        return {one.model: self._start(ModelPolicy(bundle), one, MAX_DRIFT) for one in models[:1] if bundle is not None}
 
     def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float) -> RunningPolicy:
         if policy.cost_model.model != manifest.model:

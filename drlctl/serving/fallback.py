@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
-from drlctl.agents.learned.bundle import load_bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.files import read_json
+from drlctl.runtime.files import read_json, write_json
 from drlctl.serving.drift import DriftWatch
 
-
-def load_cost_model(path: Path, signers: Collection[str] | None = None) -> CostModel:
-    """Read a cost model: a JSON file, or the one inside a bundle's folder.  `signers` as for `load_bundle`.
-
-    Raises InvalidProfile or InvalidBundle.
-    """
-    if path.is_dir():
-        return load_bundle(path, signers).manifest.cost_model
-    return read_json(path, CostModel, "a cost model", error=InvalidProfile)
+NODE_ENTRY = "drlctl.serving.node"
+"""The module that runs a node with such a fallback."""
 
 
-def queue_price_fallback(path: Path, model: str, signers: Collection[str] | None = None) -> DriftWatch:
-    """The queue price on the cost model in a file or bundle.  `signers` as for `load_bundle`.
+@contextlib.contextmanager
+def cost_model_file(cost_model: CostModel) -> Iterator[Path]:
+    """A temporary file with the cost model, for `launch_nodes`."""
+    with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
+        path = Path(folder) / "cost-model.json"
+        write_json(path, cost_model)
+        yield path
 
-    Raises what `load_cost_model` raises, and InvalidProfile for a cost model of another model than `model`, or one in which
+
+def queue_price_fallback(path: Path, model: str) -> DriftWatch:
+    """The queue price on the cost model in a file.
+
+    Raises InvalidProfile for a damaged file, a cost model of another model than `model`, or one in which
     every decision uses the edge.
     """
-    cost_model = load_cost_model(path, signers)
+    cost_model = read_json(path, CostModel, "a cost model", error=InvalidProfile)
     if cost_model.model != model:
         raise InvalidProfile(f"{path} is a cost model of {cost_model.model!r}, but the device's first model is {model!r}")
     return DriftWatch(cost_model)

@@ -47,7 +47,7 @@ def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
 
 
 def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
-    """The generalist with a reference profile (runtime/profiling/reference.py), packed and not signed.
+    """The generalist with a reference profile (runtime/profiling/reference.py), packed.
 
     Of the scenario, it uses the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
     No link and no load is drift for it.  `created_at` as in Provenance.

@@ -14,11 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
-from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
-from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import run_node
@@ -50,16 +48,14 @@ def serve(
     pages: PagesConfig | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
     make_front: Callable[[PagesConfig, Health], Front] | None = None,
-    scenario: Scenario | None = None,
     configurator: Configurator | None = None,
 ) -> int:
-    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a bundle or a cost model, otherwise device-only.
+    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
 
     `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.  `make_front`: serves the pages, and requests too.
-    With `scenario`, the generalist decides on a device that has an edge, and neither a bundle nor a cost model.
     """
     fallback = _fallback(config)
-    policies = _bundles(config, scenario) if config.tier == "device" else None
+    policies = PolicyLoader(config) if config.tier == "device" else None
     if pages is None and not is_supervised():
         return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
     from drlctl.serving.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
@@ -78,16 +74,10 @@ def serve(
         return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready, configurator)
 
 
-def _bundles(config: NodeConfig, scenario: Scenario | None = None) -> PolicyLoader:
-    needs_generalist = (config.above or config.discover) and not config.cost_model and not config.takes_released_models
-    return PolicyLoader(config, scenario if needs_generalist else None)
-
-
 def _fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
         return None
-    signers = Keyring(Path(config.keys)).signers() if config.keys else None
-    return queue_price_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model, signers)
+    return queue_price_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import queue
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.node.launch import Process, RunningNodes
+from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.node.launch import Process
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 """The first restart is immediate.  Later pauses double, from the first to the longest one."""
+CHECK_PERIOD_S = 0.5
 STEADY_S = 60.0
 """A process that has run for this long starts again without a pause."""
 
@@ -18,13 +22,8 @@ STEADY_S = 60.0
 class Restarter:
     """Starts one process again whenever it has ended.  Ends and starts are logged."""
 
-    def __init__(
-        self, name: str, process: Callable[[], Process], restart: Callable[[], None], clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        """`process` returns the present process.  `restart` starts it again at the same address, or raises SystemFailure."""
-        self._name = name
+    def __init__(self, process: Process, clock: Callable[[], float] = time.monotonic) -> None:
         self._process = process
-        self._restart = restart
         self._clock = clock
         self._pause_s = 0.0
         self._started_at_s = clock()
@@ -33,37 +32,36 @@ class Restarter:
 
     def check(self) -> None:
         """Start the process if it has ended and its pause has passed."""
-        if self._due_at_s is None and not self._process().alive:
+        if self._due_at_s is None and not self._process.alive:
             if self._clock() - self._started_at_s > STEADY_S:
                 self._pause_s = 0.0
-            self._schedule("a process ended", self._process().exit_reason)
+            self._schedule("a process ended", self._process.exit_reason)
         if self._due_at_s is None or self._clock() < self._due_at_s:
             return
         try:
-            self._restart()
+            self._process.restart()
         except SystemFailure as exc:
             self._schedule("a process does not start", str(exc))
         else:
             self._started_at_s = self._clock()
             self._due_at_s = None
-            log_state("a process runs again", {"process": self._name, "pid": self._process().pid})
+            log_state("a process runs again", {"process": self._process.name, "pid": self._process.pid})
 
     def _schedule(self, event: str, reason: str) -> None:
         """Set the time of the next start, and lengthen the pause after it."""
         self._due_at_s = self._clock() + self._pause_s
-        log_state(event, {"process": self._name, "reason": reason, "restart_in_s": self._pause_s}, "error")
+        log_state(event, {"process": self._process.name, "reason": reason, "restart_in_s": self._pause_s}, "error")
         self._pause_s = min(max(2 * self._pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
 
 
-def restarters_of(nodes: RunningNodes, controller: Process | None) -> list[Restarter]:
-    """One for each node, and one for the controller if there is one."""
-
-    def of_node(name: str) -> Restarter:
-        return Restarter(name, lambda: nodes.processes[name], lambda: nodes.restart(name))
-
-    restarters = [of_node(name) for name in nodes.processes]
-    if controller is not None:
-        address = str(controller.ready["address"])
-        http = str(controller.ready.get("http") or "").partition("://")[2]
-        restarters.append(Restarter("controller", lambda: controller, lambda: controller.restart("--listen", address, "--http", http)))
-    return restarters
+def keep_running(processes: Iterable[Process], on_ready: Callable[[], None]) -> None:
+    """Call `on_ready`, and then start each process again that ends, until SIGINT or SIGTERM."""
+    restarters = [Restarter(process) for process in processes]
+    stops: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event has a lock, which a signal handler must not take
+    with stopping_on_signals(lambda: stops.put(None)):
+        on_ready()
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return stops.get(timeout=CHECK_PERIOD_S)
+            for restarter in restarters:
+                restarter.check()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
 import msgspec
 
@@ -17,9 +16,6 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 from drlctl.serving.route_map import losses, route_map
-from drlctl.serving.site.folder import NODE_NAME, machine_dir, site_dir
-from drlctl.serving.site.machine import read_machine
-from drlctl.system.state import STATE_NAME, find_running, read_state, state_path
 
 ANSWER_S = 2.0
 """Time in which a process must answer."""
@@ -98,20 +94,6 @@ class Questions:
         return None
 
 
-def find_processes(state: Path | None) -> tuple[dict[str, str], str]:
-    """The addresses of the processes to ask, by name, and the folder of the keys for that; empty for the user's own.
-
-    They are those of `drlctl up`; else this machine's node of a site, and its controller.  Raises PeerLost if there is neither.
-    """
-    if state is None and read_state(state_path()) is None:
-        for folder, keys in ((site_dir() / NODE_NAME, site_dir() / "keys"), (machine_dir(), machine_dir() / "keys")):
-            if (machine := read_machine(folder)) is not None:
-                running = read_state(folder / STATE_NAME)
-                return {**(running.addresses if running is not None else {}), "controller": machine.controller}, str(keys)
-    running = find_running(state_path(state))
-    return {**running.addresses, **({"controller": running.controller} if running.controller else {})}, ""
-
-
 def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
     """The status of these processes, with their own names where they answer."""
     named: dict[str, StatusReport | ControllerReport | Silent] = {}
@@ -127,11 +109,6 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         if isinstance(report, StatusReport) and report.links and len(report.telemetry) < 2
     ]
     stopping = [f"{name} is stopping" for name, report in named.items() if not isinstance(report, Silent) and report.stopping]
-    refused = [
-        f"{name} refused its new bundle: {report.reload_error}"
-        for name, report in named.items()
-        if isinstance(report, ControllerReport) and report.reload_error
-    ]
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     routes = _routes(named)
     return SystemStatus(
@@ -144,7 +121,6 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
             *(sentence for edge, sentence in losses(routes).items() if edge not in silent),
             *_other_versions(named),
             *stopping,
-            *refused,
             *(sentence for report in controllers for sentence in report.limits),
             *_unloaded(named),
             *_troubles(named),

@@ -8,7 +8,6 @@ import time
 import weakref
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypedDict
 
@@ -17,20 +16,20 @@ import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.site.local_nodes import find_device
 from drlctl.system.answers import Answer, read_answer
 from drlctl.system.inference import parse_decision, served_model
 from drlctl.system.request_inputs import Data, RequestInput, to_input
-from drlctl.system.state import find_running, state_path
 
 DEADLINE_S = 2.0
-"""Default deadline of a request, unless the scenario allows more time."""
+"""Default deadline of a request to a device that tells none."""
 NUM_VERSIONS = 8
 """Descriptions of versions that a client keeps."""
 ASK_AGAIN_S = 1.0
@@ -45,7 +44,7 @@ class RequestOptions(TypedDict, total=False):
     version: str
     """Fail unless this version of the model answers; by default the client follows the device's releases."""
     deadline_s: Positive | None
-    """Time from the call until the device has the answer; by default 2 s, or that of the running scenario if it is longer."""
+    """Time from the call until the device has the answer; by default the site's `workload.deadline_s`, at least 2 s with emulation."""
     stream: str
     """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
     frame_at_s: NotNegative | None
@@ -74,9 +73,16 @@ class ServedModel(NamedTuple):
     manifest: Manifest
     emulated: bool
     deadline_s: float
-    """That of the running scenario; DEADLINE_S if only the device's address is known."""
+    """That of the site's description."""
     num_breaks: int
     """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
+
+    @property
+    def default_deadline_s(self) -> float:
+        """The deadline of a request that names none.  An emulated scenario's is so tight that a single try would often miss it."""
+        if self.emulated:
+            return max(DEADLINE_S, self.deadline_s)
+        return self.deadline_s
 
 
 class PreparedRequest(NamedTuple):
@@ -117,7 +123,7 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             request_id=0,
             model=manifest.model,
             version=manifest.version,
-            deadline_s=options.get("deadline_s") or max(DEADLINE_S, model.deadline_s),
+            deadline_s=options.get("deadline_s") or model.default_deadline_s,
             decision=decision,
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
@@ -139,8 +145,8 @@ class Submitter:
     Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
     """
 
-    def __init__(self, address: str, state: str | Path | None, insecure: bool, keys: str | Path | None = None) -> None:
-        self._locate = partial(_locate, address, Path(state) if state else None)
+    def __init__(self, address: str, insecure: bool, keys: str | Path | None = None) -> None:
+        self._locate = lambda: address or find_device()
         self._insecure = insecure
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
@@ -254,21 +260,20 @@ class Submitter:
 
     def _ask(self, name: str) -> ServedModel:
         num_breaks = self._connect().num_breaks
-        address, deadline_s = self._locate()
+        address = self._locate()
         with Context(self._keys, self._insecure) as context, Session(context, address) as session:
             status = session.status()
             first = served_model(status, address)
             if name and name not in status.models:
                 raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
             manifest = fetch_manifest(session, name or first)
-        return ServedModel(manifest, status.emulated, deadline_s, num_breaks)
+        return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, num_breaks)
 
     def _connect(self) -> Multiplexer:
         with self._connecting:
             if self._connection is None:
-                locate = self._locate  # the connection's thread must not keep this object alive
                 self._pid = os.getpid()
-                self._connection = Multiplexer(lambda: locate()[0], self._insecure, self._keys)
+                self._connection = Multiplexer(self._locate, self._insecure, self._keys)
                 weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
         if self._is_closed:
             self._connection.close()
@@ -286,17 +291,6 @@ def _done(model: ServedModel) -> Future[ServedModel]:
     future: Future[ServedModel] = Future()
     future.set_result(model)
     return future
-
-
-def _locate(address: str, state: Path | None) -> tuple[str, float]:
-    """The device's address and its scenario's deadline.  Without an address, it raises PeerLost and InvalidConfig."""
-    if address:
-        return address, DEADLINE_S
-    running = find_running(state_path(state))
-    device = running.chain[0]
-    if device not in running.addresses:
-        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
-    return running.addresses[device], running.deadline_s
 
 
 def _close(connection: Multiplexer, pid: int) -> None:

@@ -174,14 +174,14 @@ def learn_and_simulate(
 
 
 def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, summary: Summary, folder: RunFolder) -> Summary:
-    """Run the first of the simulated episodes live: the bundle in a daemon, `drlctl serve`, and the cheapest heuristics."""
+    """Run the first of the simulated episodes live on a site: the released bundle, and the cheapest heuristics."""
     names = heuristics_among(summary.policies, LEARNED)[:NUM_LIVE_RULES]
     num_episodes = min(len(evaluated.evaluation.seeds), NUM_LIVE_EPISODES)
     seeds = summary.seeds[:num_episodes]
     evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
     scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)
     with (
-        steps.step("live", f"check the simulator live: {LEARNED} in a daemon, {' and '.join(names)}") as line,
+        steps.step("live", f"check the simulator on a live site: {LEARNED} on its device, {' and '.join(names)}") as line,
         live_matchup(scenario, profile, names, bundle) as matchup,
     ):
         check = create_run(folder.path, scenario, seeds=seeds, learned=LEARNED, name=folder.live.name)

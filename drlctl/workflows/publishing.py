@@ -60,18 +60,16 @@ def publish(
     choosers: Mapping[str, str] | None = None,
     move: ReleasedMove | None = None,
     tell: Callable[[str], None] = log.info,
-    is_signed: bool = True,
 ) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
 
     The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
     `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
     and description.  `choosers` gives models a rule, class or agent by name; "" is the generalist.  `tell` gets lines for the owner.
-    Without `is_signed`, only a controller and nodes without keys take the release.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
     """
-    key = site_key(site) if is_signed else None
+    key = site_key(site)
     folder = ReleaseFolder(site)
     with folder.writing():
         base = _find_base(folder, tell, may_replace=move is None)

@@ -42,7 +42,7 @@ from drlctl.runtime.messages import (
     Submit,
     TauSpec,
 )
-from drlctl.runtime.models.build import ensure_models
+from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import find_codec
@@ -76,11 +76,11 @@ class LiveSystem:
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
         other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False, waits: bool = False,
-        index: int = 0,
+        index: int = 0, keys: str = "",
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
-        `edge_address` receives the background load; empty for none.  `insecure`: as in Context.
+        `edge_address` receives the background load; empty for none.  `keys` and `insecure`: as in Context.
         `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
         `waits`: the workload waits for an agent that is late.  `index`: of the device, which has its own requests in each episode.
         """
@@ -110,7 +110,7 @@ class LiveSystem:
         self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
         self._closing = False
         with ExitStack() as stack:
-            self._context = stack.enter_context(Context(insecure=insecure))
+            self._context = stack.enter_context(Context(keys, insecure))
             self._device = self._context.dealer(device_address)
             stack.callback(self._device.close)
             self._edge = stack.enter_context(closing(self._context.dealer(edge_address))) if edge_address else None
@@ -418,16 +418,22 @@ def launch_live(
         num_devices=scenario.num_devices,
         training=job_access(scenario),
     )
+    return connect_live(scenario, nodes, profile, split, waits=waits)
+
+
+def connect_live(
+    scenario: Scenario, nodes: RunningNodes, profile: Profile | None, split: str, *, waits: bool = False, keys: str = ""
+) -> LiveSystem:
+    """The system of `launch_live` on the scenario's running nodes, which it stops at its end.  `keys`: those for the first edge."""
     other_devices: list[LiveSystem] = []
     try:
-        manifest = load_manifest(model_dirs[0])
-        examples = load_sample(model_dirs[0], split)
+        model_dir = ensure_model(scenario.model)
+        manifest = load_manifest(model_dir)
+        examples = load_sample(model_dir, split)
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
         for index, name in enumerate(scenario.topology.names("device")[1:], start=1):
             address = nodes.addresses[name]
-            other_devices.append(
-                LiveSystem(alone, address, nodes.edge_address, manifest, examples, profile=profile, waits=waits, index=index)
-            )
+            other_devices.append(LiveSystem(alone, address, "", manifest, examples, profile=profile, waits=waits, index=index))
         return LiveSystem(
             scenario,
             nodes.device_address,
@@ -439,6 +445,7 @@ def launch_live(
             job=live_job(scenario, nodes),
             other_devices=other_devices,
             waits=waits,
+            keys=keys,
         )
     except (DrlctlError, OSError):
         for system in other_devices:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 
@@ -19,6 +20,8 @@ from drlctl.runtime.training.access import TrainingAccess, access_for
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.training.session import PREPARE_NODE_S, PREPARE_S, FitSession
 
+log = logging.getLogger(__name__)
+
 POLL_S = 0.2
 """Time between two requests for the server's report."""
 
@@ -32,8 +35,9 @@ class LiveJob:
         places: Mapping[str, AssignedRole],
         is_gone: Callable[[str], bool] = lambda _: False,
         start: Sequence[np.ndarray] = (),
+        keys: str = "",
     ) -> None:
-        """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended.  `start` as in FitSession."""
+        """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended.  Others as in FitSession."""
         self._job = msgspec.structs.replace(job, folder="")  # without a folder, no episode resumes the weights of another
         self.config = self._job
         """The job as the nodes got it at the last `begin`."""
@@ -42,6 +46,7 @@ class LiveJob:
         self.places = dict(places)
         """The role of each node."""
         self._is_gone = is_gone
+        self._keys = keys
         self._changed = threading.Condition()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -103,7 +108,7 @@ class LiveJob:
 
     def weights(self) -> tuple[np.ndarray, np.ndarray]:
         """The server's latest weights float32 [P], and the frozen ones float32 [F].  Raises like `FitSession.weights`."""
-        with FitSession(self.config, self.places, self._is_gone) as session:
+        with FitSession(self.config, self.places, self._is_gone, keys=self._keys) as session:
             weights, frozen = session.weights()
         return weights, frozen
 
@@ -141,7 +146,7 @@ class LiveJob:
 
     def _watch(self, job: FitJob) -> None:
         try:
-            with FitSession(job, self.places, self._is_gone, start=self.start) as session:
+            with FitSession(job, self.places, self._is_gone, keys=self._keys, start=self.start) as session:
                 try:
                     session.start(given_up=self._stopping.is_set)
                     self._poll(session)
@@ -151,9 +156,14 @@ class LiveJob:
                 finally:
                     session.stop()  # so that the nodes accept the next job
         except (DrlctlError, OSError) as exc:
-            with self._changed:
-                self._error = exc
-                self._changed.notify_all()
+            self._fail(exc)
+
+    def _fail(self, error: Exception) -> None:
+        with self._changed:
+            if self._ready and self._error is None:  # before that, `begin` raises it
+                log.warning("the training job beside the requests failed: %s", error)
+            self._error = error
+            self._changed.notify_all()
 
     def _poll(self, session: FitSession) -> None:
         try:
@@ -173,7 +183,7 @@ class LiveJob:
 
     def _store(self, report: FitReport) -> None:
         if report.phase == "failed":
-            self._error = SystemFailure(report.message)
+            self._fail(SystemFailure(report.message))
         if not self._ready:
             self._initial_loss = self._loss = self._reported_loss = report.initial_loss or 0.0
             self._ready = True
@@ -187,7 +197,7 @@ def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
     if scenario.job is None:
         return None
     job, start = _with_model(beside(scenario.fit))
-    return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start)
+    return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys)
 
 
 def job_access(scenario: Scenario) -> TrainingAccess:

@@ -24,10 +24,6 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} does not reach its controller, so it gets no new policy"
-      - alert: BundleRefused
-        expr: increase(drlctl_bundle_reloads_total{result="refused"}[15m]) > 0
-        annotations:
-          summary: The controller refused a new bundle, and still uses the old one; /status has the error
       - alert: RequestsFail
         expr: >
           sum by (instance) (rate(drlctl_node_requests_total{result!="ok"}[5m]))

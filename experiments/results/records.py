@@ -49,12 +49,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     decision_s: float | None = None
     """Time until the device had the decision, communication included.  In the simulator, the policy's computing time."""
     thinking_s: float | None = None
-    """The policy's computing time; None if a daemon decided."""
+    """The policy's computing time; None if the device decided."""
     latency_s: float
     deadline_s: float
     breakdown: Breakdown = Breakdown()
     predicted_latency_s: float | None = None
-    """Prediction of the cost model when the policy decided.  None if a daemon decided, or if the answer was reused."""
+    """Prediction of the cost model when the policy decided.  None if the device decided, or if the answer was reused."""
     simulated_latency_s: float | None = None
     """Latency when the simulator replays the same decisions.  None if the request failed there or was not replayed."""
     simulated_status: Status | None = None

@@ -27,8 +27,9 @@ MAX_NOTES = 1000
 """The same for lines below that level, such as the one for each machine that joins."""
 
 
-def configure(*, verbose: bool = False) -> None:
-    """Log warnings, errors and changes of state; `verbose`: everything from level INFO on."""
+def configure() -> None:
+    """Log warnings, errors and changes of state; with DRLCTL_DEBUG=1, everything from level INFO on."""
+    verbose = os.environ.get("DRLCTL_DEBUG", "") not in ("", "0")
     handler = logging.StreamHandler()
     handler.setFormatter(JsonLines() if os.environ.get(FORMAT_VARIABLE) == "json" else TextLines())
     handler.addFilter(LineBudget())

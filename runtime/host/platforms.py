@@ -8,7 +8,7 @@ from drlctl.runtime.errors import InvalidConfig
 
 
 def require_posix() -> None:
-    """Raise InvalidConfig on a system without the signals of POSIX, by which nodes and the controller are stopped and reloaded."""
+    """Raise InvalidConfig on a system without the signals of POSIX, by which nodes and the controller are stopped."""
     if not hasattr(signal, "SIGHUP"):
         raise InvalidConfig(
             "nodes and the controller need Linux or macOS: on Windows, start them in WSL or on another host."

@@ -165,6 +165,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     release: ReleaseView = ReleaseView()
     routes: RouteReports = ()
     """Device only."""
+    deadline_s: NotNegative = 0.0
+    """Of a device: `workload.deadline_s` of its site; 0 if it has none."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -177,8 +179,6 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
     troubles: dict[str, str] = {}
     """Name of a device -> `PolicyView.trouble`; of the first few devices that have one."""
-    reload_error: str = ""
-    """Why the last new bundle was refused; empty if it was not."""
     drift: dict[str, tuple[Drift, ...]] = {}
     """Name of a device -> its parts that are beyond the limit; of the first few devices that have some."""
     page: str = ""

@@ -107,6 +107,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         max_waiting=tier.max_waiting,
         max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
+        deadline_s=config.deadline_s,
         max_similarity=config.max_similarity,
         allowance=config.allowance,
         batching=tier.batching,

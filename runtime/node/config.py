@@ -47,11 +47,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     announce: bool = False
     """Edge only: announce it on the local network."""
     controller: str = ""
-    """Address of the controller whose releases it follows. A node without models of its own gets them from there."""
-    bundle: FilePath = ""
-    """Device only, used by `drlctl node`: the policy with which it decides until its controller gives it one."""
+    """Address of the controller whose releases it follows. Such a node has no `model_dirs`."""
     cost_model: FilePath = ""
-    """Device only, used by `drlctl node`: file with the cost model of the fallback."""
+    """Device only: file with the cost model of the fallback."""
     traces_url: str = ""
     max_traces_per_s: int = 1
     """These two are those of a scenario's [site]."""
@@ -75,8 +73,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         check_listen(self.listen, self.insecure, self.keys)
         if (self.other_edges or self.finds_edges) and self.tier != "device":
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
-        if self.bundle and self.tier != "device":
-            raise InvalidConfig(f"only a device takes --bundle; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":
             raise InvalidConfig(f"only a device decides, and takes --allow-policy; this node is the {self.tier}")
         if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
@@ -88,11 +84,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def above(self) -> tuple[str, ...]:
         """All addresses of nodes above, the preferred first."""
         return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
-
-    @property
-    def takes_released_models(self) -> bool:
-        """Whether its models are those of its controller's releases."""
-        return bool(self.controller) and not self.model_dirs
 
     @property
     def signers_dir(self) -> Path | None:
@@ -123,7 +114,7 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:
         raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
-    server = msgspec.structs.replace(device, controller="", bundle="", cost_model="")
+    server = msgspec.structs.replace(device, cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
     configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.names("edge")]
     names = topology.names("device")[:num_devices] if topology.devices else [node_name("device", index) for index in range(num_devices)]

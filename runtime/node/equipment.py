@@ -17,7 +17,7 @@ from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.permissions import trusts_edge
-from drlctl.runtime.protocol.policy import Fallback, PolicyStore
+from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.training.common.invitations import read_invitation
 
 
@@ -32,16 +32,13 @@ def _keyring(config: NodeConfig) -> Keyring | None:
     return Keyring(Path(config.keys or keys_dir())) if has_keys else None
 
 
-def equipment_of(
-    config: NodeConfig, provision: Provision, fallback: Fallback | None, policies: PolicyStore | None, first: events.ReleaseLoaded | None
-) -> Equipment:
-    """`first`: the release with which the node starts. Raises InvalidConfig, and the errors of `PolicyStore.own`."""
+def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
+    """`first`: the release with which the node starts. Raises InvalidConfig."""
     batching = config.topology.tier(config.tier).batching
     copied = first.models if first is not None else ()
     models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)
-    own = policies.own(provision.models) if policies is not None else {}
     fractions = {one.key: one.fixed_fractions for one in copied}
-    release = HeldRelease(None, models.in_use, own)
+    release = HeldRelease(None, models.in_use, {})
     if first is not None:
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to)
     return Equipment(

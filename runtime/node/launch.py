@@ -101,10 +101,9 @@ class Process:
             self.ready = self._read_ready(self._timeout_s)
             undo.pop_all()
 
-    def restart(self, *options: str) -> None:
-        """Start the program again, with these further options. Raises SystemFailure."""
+    def restart(self) -> None:
+        """Start the program again. Raises SystemFailure."""
         self.stop()
-        self._argv = [*self._argv, *options]
         self._start()
 
     @property
@@ -195,8 +194,7 @@ def _exit_reason(returncode: int) -> str:
 class RunningNodes:
     """The running nodes of a topology by name. Leaving its `with` block stops them all."""
 
-    def __init__(self, entry: str = "drlctl.runtime.node", logs: Path | None = None) -> None:
-        """`logs`: folder for their logs; None: temporary files."""
+    def __init__(self, entry: str = "drlctl.runtime.node") -> None:
         self.processes: dict[str, Process] = {}
         """By name, from the cloud down."""
         self.addresses: dict[str, str] = {}
@@ -204,12 +202,13 @@ class RunningNodes:
         """Name -> name of the node above; empty for the cloud."""
         self._configs: dict[str, NodeConfig] = {}
         self._entry = entry
-        self._logs = logs
+        self.keys = ""
+        """The folder of the keys with which to connect to the nodes of a site; empty for others."""
         self._directory = tempfile.TemporaryDirectory(prefix="drlctl-")
 
     @property
     def directory(self) -> Path:
-        """Folder of their configuration files."""
+        """A temporary folder for their files."""
         return Path(self._directory.name)
 
     @property
@@ -234,7 +233,11 @@ class RunningNodes:
         """Start one more node below the node `above`. Its `other_edges` may be names. Raises SystemFailure."""
         other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
         config = msgspec.structs.replace(config, upstream=self.addresses.get(above, ""), other_edges=other_edges)
-        self.processes[config.name] = process = launch_node(config, self.directory, self._entry, self._logs)
+        self.add(config, launch_node(config, self.directory, self._entry), above)
+
+    def add(self, config: NodeConfig, process: Process, above: str) -> None:
+        """Count a process among the nodes, below the node `above`."""
+        self.processes[config.name] = process
         self.addresses[config.name] = str(process.ready["address"])
         self.upstreams[config.name] = above
         self._configs[config.name] = msgspec.structs.replace(config, listen=self.addresses[config.name])
@@ -245,7 +248,7 @@ class RunningNodes:
         self.start(self._configs[name], self.upstreams[name])
 
     def has_ended(self, name: str) -> bool:
-        """Whether that node's process has ended. Only `drlctl up` starts it again (drlctl/system/restarts.py)."""
+        """Whether that node's process has ended."""
         return not self.processes[name].alive
 
     def check(self) -> None:
@@ -268,31 +271,8 @@ class RunningNodes:
         self.stop()
 
 
-def launch_nodes(
-    topology: Topology,
-    *model_dirs: Path,
-    entry: str = "drlctl.runtime.node",
-    controller: str = "",
-    cost_model: str = "",
-    max_similarity: float = 1.0,
-    allowance: Allowance = DEFAULT_ALLOWANCE,
-    num_devices: int = 1,
-    preload: bool = True,
-    training: TrainingAccess | None = None,
-    logs: Path | None = None,
-    released: bool = False,
-) -> RunningNodes:
-    """Start cloud, edges and devices as processes that communicate over loopback TCP.
-
-    Devices are distributed evenly over the edges. All use `controller`, and `cost_model` for their fallback. `preload` as in
-    NodeConfig. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
-    `max_similarity` and `allowance`: the devices' limits for privacy and for losses.
-
-    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
-    `logs` as in RunningNodes.
-    `released`: all nodes take their models from the releases of `controller`, in place of the folders.
-    Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
-    """
+def check_fits_host(topology: Topology, num_devices: int) -> None:
+    """Raise InvalidConfig for more than MOST_DEVICES, and for a shared cell."""
     if min(num_devices, topology.num_devices) > MOST_DEVICES:
         raise InvalidConfig(
             f"each device is a process on this host, so at most {MOST_DEVICES} run live, got {num_devices};"
@@ -303,12 +283,34 @@ def launch_nodes(
             raise InvalidConfig(
                 f"live devices cannot share an emulated link; remove topology.devices.{name}.per_cell, or use `--simulated`"
             )
-    nodes = RunningNodes(entry, logs)
+
+
+def launch_nodes(
+    topology: Topology,
+    *model_dirs: Path,
+    entry: str = "drlctl.runtime.node",
+    cost_model: str = "",
+    max_similarity: float = 1.0,
+    allowance: Allowance = DEFAULT_ALLOWANCE,
+    num_devices: int = 1,
+    preload: bool = True,
+    training: TrainingAccess | None = None,
+) -> RunningNodes:
+    """Start cloud, edges and devices as processes that communicate over loopback TCP.
+
+    Devices are distributed evenly over the edges. All use `cost_model` for their fallback. `preload` as in
+    NodeConfig. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
+    `max_similarity` and `allowance`: the devices' limits for privacy and for losses.
+
+    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
+    Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
+    """
+    check_fits_host(topology, num_devices)
+    nodes = RunningNodes(entry)
     try:
         device = NodeConfig(
             name="device",
             tier="device",
-            controller=controller,
             cost_model=cost_model,
             model_dirs=tuple(map(str, model_dirs)),
             max_similarity=max_similarity,
@@ -319,23 +321,18 @@ def launch_nodes(
             exit_with_parent=True,
         )
         for config in node_configs(device, num_devices):
-            store = str(nodes.directory / f"{config.name}-store")
-            if released:
-                nodes.start(msgspec.structs.replace(config, model_dirs=(), controller=controller, store_dir=store), config.upstream)
-            else:
-                nodes.start(config, config.upstream)
+            nodes.start(config, config.upstream)
     except BaseException:
         nodes.stop()
         raise
     return nodes
 
 
-def launch_node(config: NodeConfig, directory: Path, entry: str = "drlctl.runtime.node", logs: Path | None = None) -> Process:
-    """Start one node from its configuration, which is written to `directory`. `logs` as in RunningNodes.
+def launch_node(config: NodeConfig, directory: Path, entry: str = "drlctl.runtime.node") -> Process:
+    """Start one node from its configuration, which is written to `directory`.
 
     Like all processes of drlctl, it runs with -P, so that Python modules in the current folder cannot replace its own.
     """
     path = directory / f"{config.name}.json"
     path.write_bytes(msgspec.json.encode(locate_files(config, Path.cwd())))
-    log = logs / f"{config.name}.log" if logs is not None else None
-    return Process([sys.executable, "-P", "-m", entry, "--config", str(path)], name=f"{config.name} node", log=log)
+    return Process([sys.executable, "-P", "-m", entry, "--config", str(path)], name=f"{config.name} node")

@@ -308,6 +308,7 @@ class NodeMachine:
             pid=self.identity.pid,
             host=self.identity.host,
             processor=self.identity.processor,
+            deadline_s=self.identity.deadline_s,
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.telemetry(at_s),
             links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),

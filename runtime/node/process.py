@@ -97,7 +97,7 @@ class NodeLoop:
             provision = Provision(config)
             self._engines = provision.engines
             self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake, configurator)))
-            equipment = equipment_of(config, provision, fallback, policies, self._releases.first())
+            equipment = equipment_of(config, provision, fallback, self._releases.first())
             self.machine = build_machine(config, equipment)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))

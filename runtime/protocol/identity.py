@@ -40,6 +40,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     max_waiting: int
     max_input_bytes: float = math.inf
     tenancy: TenancyConfig = ONE_TENANT
+    deadline_s: float = 0.0
     max_similarity: float = 1.0
     """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE

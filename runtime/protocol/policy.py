@@ -60,6 +60,3 @@ class PolicyStore(Protocol):
 
     def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> DevicePolicy:
         """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model."""
-
-    def own(self, models: Sequence[Manifest]) -> dict[str, DevicePolicy]:
-        """The policy in the device's configuration, if any, by its model. Raises DrlctlError if the device cannot use it."""

@@ -25,7 +25,7 @@ from zmq.utils.monitor import recv_monitor_message
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import locked
 from drlctl.runtime.keys.identity import OwnKey, curve_key, split_address, with_key
-from drlctl.runtime.keys.keyring import Holder, Keyring, has_key, keys_dir
+from drlctl.runtime.keys.keyring import Holder, Keyring, keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -139,16 +139,6 @@ def from_this_host(address: str) -> str:
     place, key = split_address(address)
     loopback = f"tcp://{'[::1]' if ':' in host_of(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
     return with_key(loopback, key) if key else loopback
-
-
-def find_keys(keys: Path | None, insecure: bool, *addresses: str) -> Path | None:
-    """The folder of the keyring with which to listen; None for none.
-
-    By default it is that of this user, if it has a key and other hosts can reach one of the addresses.
-    """
-    if keys is None and not insecure and not all(map(is_local, addresses)) and has_key(keys_dir()):
-        return keys_dir()
-    return keys
 
 
 def _check_port(address: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -14,6 +15,8 @@ from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.serving.generalist import generalist_for, measure_reference
 from tests.envs.profiles import make_profile, make_scenario
 
 HIDDEN_SIZE = 32
@@ -60,3 +63,9 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         provenance=Provenance(scenario="congested", seed=seed, timesteps=0, profile_digest="", created_at="2026-01-01T00:00:00+00:00"),
     )
     return Bundle(manifest=manifest, arrays=arrays)
+
+
+def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
+    """The generalist for a built model, as a site with this description makes it."""
+    scenario = scenario or load_scenario("local")
+    return generalist_for(measure_reference(model_dir, scenario), scenario)

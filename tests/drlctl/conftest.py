@@ -30,29 +30,22 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaemonProcess]:
     """A daemon for all tests of a module that change nothing but its counters."""
     path = tmp_path_factory.mktemp("shared") / "bundle"
     save_bundle(make_bundle(), path)
-    with daemon(path) as process:
+    with daemon(path.with_name("site"), path) as process:
         yield process
 
 
 @pytest.fixture
 def peer(shared: DaemonProcess) -> Iterator[Asker]:
     """A client of the shared daemon."""
-    with asker(shared.address) as client:
+    with asker(shared.address, shared.keys) as client:
         yield client
 
 
 @pytest.fixture
 def running(bundle_path: Path) -> Iterator[DaemonProcess]:
     """A daemon for a single test."""
-    with daemon(bundle_path) as process:
+    with daemon(bundle_path.with_name("site"), bundle_path) as process:
         yield process
-
-
-@pytest.fixture
-def client(running: DaemonProcess) -> Iterator[Asker]:
-    """A client of the test's own daemon."""
-    with asker(running.address) as client:
-        yield client
 
 
 class RunHere(Protocol):

@@ -8,19 +8,26 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-import msgspec
+import psutil
+import pytest
 
-from drlctl.runtime.messages import Message, Observation
+from drlctl.runtime.files import cache_dir
+from drlctl.runtime.messages import Message
+from drlctl.runtime.node.launch import Process
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
+from drlctl.serving.site.members import changing_members
+from drlctl.workflows.site.founding import new_token, prepare_site
+from drlctl.workflows.site.local_site import find_free_port
 from tests.runtime.live_helpers import wait_until
 
 START_LIMIT_S = 30.0
@@ -53,11 +60,16 @@ def page(url: str) -> tuple[int, str]:
 
 
 class DaemonProcess:
-    """`drlctl serve` as a child process."""
+    """`drlctl serve` as a child process.  Its pages are open, as in `drlctl up`."""
 
-    def __init__(self, bundle: Path, *options: str, stdin: int | IO[bytes] = subprocess.DEVNULL) -> None:
-        command = [sys.executable, "-m", "drlctl", "serve", str(bundle), "--verbose", *options]
-        self.process = subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
+    def __init__(self, site: Path, *arguments: object) -> None:
+        prepare_site(site, f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
+        with changing_members(site) as members:
+            members.has_open_pages = True
+        self.site = site
+        self.keys = str(site / "keys")
+        command = [sys.executable, "-m", "drlctl", "serve", "--site", str(site), "--exit-with-parent", *map(str, arguments)]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, self.stderr()
@@ -97,9 +109,9 @@ class DaemonProcess:
 
 
 @contextlib.contextmanager
-def daemon(bundle: Path, *options: str, stdin: int | IO[bytes] = subprocess.DEVNULL) -> Iterator[DaemonProcess]:
+def daemon(site: Path, *arguments: object) -> Iterator[DaemonProcess]:
     """A context manager for a running daemon."""
-    process = DaemonProcess(bundle, *options, stdin=stdin)
+    process = DaemonProcess(site, *arguments)
     try:
         yield process
     finally:
@@ -142,9 +154,9 @@ class Asker:
 
 
 @contextlib.contextmanager
-def asker(address: str) -> Iterator[Asker]:
+def asker(address: str, keys: str = "") -> Iterator[Asker]:
     """A connected client."""
-    with Context() as context:
+    with Context(keys) as context:
         client = Asker(context, address)
         try:
             yield client
@@ -152,6 +164,55 @@ def asker(address: str) -> Iterator[Asker]:
             client.dealer.close()
 
 
-def numbered(observation: Observation, count: int) -> list[Observation]:
-    """`count` copies of the observation with the request ids 0, 1, ..."""
-    return [msgspec.structs.replace(observation, request_id=request_id) for request_id in range(count)]
+class Up:
+    """`drlctl up` as a child process, in a folder with modules that have the names of drlctl's and the standard library's."""
+
+    def __init__(self, home: Path, *arguments: object) -> None:
+        command = [sys.executable, "-P", "-m", "drlctl", "up", "--logs", str(home / "logs"), *map(str, arguments)]
+        project = home / "project"
+        for name in ("agents", "drlctl", "envs", "random", "runtime"):
+            (project / name).mkdir(parents=True, exist_ok=True)
+            (project / name / "__init__.py").write_text("raise ImportError('this is not what drlctl imports')")
+        environment = ENVIRONMENT | {"DRLCTL_CACHE": str(cache_dir())}  # which a test may have set
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, cwd=project)
+        assert self.process.stdout is not None
+        line = self.process.stdout.readline()
+        assert line, self.process.communicate()[1].decode()
+        self.ready = json.loads(line)
+        self.children = {name: psutil.Process(pid) for name, pid in self.ready["pids"].items()}
+
+
+@contextlib.contextmanager
+def use_home(home: Path) -> Iterator[None]:
+    """Let this process and its commands look for sites and machines below a folder."""
+    folders = {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine")}
+    with pytest.MonkeyPatch.context() as patch:
+        for name, folder in folders.items():
+            patch.setenv(name, folder)
+            patch.setitem(ENVIRONMENT, name, folder)
+        yield
+
+
+@contextlib.contextmanager
+def up(home: Path, *arguments: object) -> Iterator[Up]:
+    """Run `drlctl up`.  Clients and commands find it without an address."""
+    with use_home(home):
+        running = Up(home, *arguments)
+        try:
+            yield running
+        finally:
+            running.process.terminate()
+            running.process.communicate()
+
+
+@contextlib.contextmanager
+def run_joined(controller: DaemonProcess, tier: str, *options: str) -> Iterator[Process]:
+    """Run `drlctl join` with a new token."""
+    token, _ = new_token(controller.site, tier, 3600.0)
+    with tempfile.TemporaryDirectory() as folder:
+        own = ["--folder", folder, "--name", tier, "--listen", f"tcp://127.0.0.1:{find_free_port()}", "--http", ""]
+        process = Process([sys.executable, "-m", "drlctl", "join", token, "--exit-with-parent", *own, *options], tier)
+        try:
+            yield process
+        finally:
+            process.stop()

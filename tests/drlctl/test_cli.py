@@ -27,8 +27,9 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "profile", "train", "fit", "up", "init", "join", "token", "remove", "release", "rollback", "status",
-    "infer", "frigate", "node", "serve", "keys", "move", "evaluate", "report", "study", "models",
+    "demo", "doctor", "profile", "train", "fit", "up", "init", "serve", "join", "token", "keys", "remove", "release", "rollback", "move",
+    "status",
+    "infer", "frigate", "evaluate", "report", "study", "models",
 )  # fmt: skip
 
 
@@ -99,29 +100,21 @@ CASES = {
     "bad scenario": (78, ("up", "{bad_scenario}")),
     "no bundle": (65, ("serve", "{tmp}/nothing")),
     "bad bundle": (65, ("serve", "{bad_bundle}")),
-    "bad cost model": (65, ("serve", "{bundle}", "--cost-model", "{bad_scenario}")),
     "bad address": (78, ("serve", "{bundle}", "--listen", "nonsense")),
     "bad port": (78, ("serve", "{bundle}", "--listen", "tcp://127.0.0.1:80000")),
-    "bad port, node": (78, ("node", "--tier", "cloud", "--listen", "tcp://127.0.0.1:80000")),
     "unknown technique": (65, ("study", "techniques", "--technique", "erly exit")),
     "unknown architecture": (78, ("fit", "--architecture", "federatd")),
     "unknown compressor": (78, ("fit", "--set", "fit.compressor=qsgd9")),
-    "open to others": (78, ("serve", "{bundle}", "--listen", "tcp://0.0.0.0:*")),
-    "open to others, node": (78, ("node", "--tier", "cloud", "--listen", "tcp://*:*")),
-    "open to others, http": (78, ("serve", "{bundle}", "--http", "0.0.0.0:0")),
-    "unnamed data": (2, ("node", "--tier", "cloud", "--data", "/data")),
-    "open to others, pages": (78, ("node", "--tier", "cloud", "--http", "0.0.0.0:9100", "--keys", "{tmp}")),
     "bad http": (78, ("serve", "{bundle}", "--http", "nonsense")),
     "no profile": (65, ("train", "--profile", "{tmp}/nothing.json")),
     "bad profile": (65, ("evaluate", "--profile", "{bad_scenario}")),
     "no run": (65, ("report", "{tmp}")),
-    "nobody there": (69, ("infer", "{picture}", "--state", "{tmp}/nothing.json")),
+    "nobody there": (69, ("infer", "{picture}")),
     "nobody at that address": (69, ("infer", "{picture}", "--address", "tcp://127.0.0.1:1")),
-    "not a state file": (78, ("infer", "{picture}", "--state", "{bad_scenario}")),
     "no such command": (2, ("launch",)),
     "no such option": (2, ("doctor", "--fast")),
     "wrong type": (2, ("train", "--profile", "x", "--n-timesteps", "many")),
-    "wrong tier": (2, ("node", "--tier", "moon")),
+    "wrong tier": (2, ("init", "--tier", "moon")),
 }
 
 

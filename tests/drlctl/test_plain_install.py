@@ -13,8 +13,7 @@ import pytest
 from drlctl import Client
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.errors import MissingExtra
-from tests.drlctl.processes import ENVIRONMENT, run_cli
-from tests.drlctl.system.test_up import up
+from tests.drlctl.processes import ENVIRONMENT, run_cli, up
 from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
@@ -60,9 +59,8 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     assert added["variants"]["fp32"]["accuracy"] == [1.0]
     assert "variant int8" in output("models", "show", "net")
     assert added["version"] in output("models", "list", "--wide")
-    state = tmp_path / "running.json"
-    with up(Path("calm"), state, "--model", "net"):
-        answer = json.loads(output("infer", f"{pictures}/red/0.png", "--state", str(state), "--deadline", "30", "--json"))
+    with up(tmp_path, "calm", "--model", "net"):
+        answer = json.loads(output("infer", f"{pictures}/red/0.png", "--deadline", "30", "--json"))
     assert (answer["answer"], answer["answered_by"]) == ("red", "net")
 
 
@@ -73,8 +71,7 @@ def test_two_models_are_combined_and_served_as_a_cascade(tmp_path: Path, monkeyp
     for name, order in (("small", HALF_BLIND), ("large", EYE[::-1])):
         add(tmp_path, name, f"{SIGNATURE} {{ {BODY} }}", pictures, order, **PLAIN)
     assert "the cascade" in output("models", "combine", "small", "large", "--name", "colours")
-    state = tmp_path / "running.json"
-    with up(Path("calm"), state, "--model", "colours"), Client(state=state) as client:
+    with up(tmp_path, "calm", "--model", "colours"), Client() as client:
         blue, red = (
             client.infer(Path(pictures, "test", colour, "0.png"), decision="fp32 x<1 d1-e2", deadline_s=30) for colour in ("blue", "red")
         )

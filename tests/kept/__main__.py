@@ -15,7 +15,6 @@ from PIL import Image
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.messages import WIRE_VERSION, Work
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -70,15 +69,14 @@ def keep_model(folder: Path, scratch: Path) -> None:
 
 def keep_bundle(folder: Path) -> None:
     """Its random weights are large, so that its decisions depend on all features."""
-    key = OwnKey(bytes(32))
-    bundle = save_bundle(make_bundle(scale=1.0), folder / "bundle", key)
+    bundle = save_bundle(make_bundle(scale=1.0), folder / "bundle")
     observations = [
         make_observation(uplink__rate_bytes_per_s=rate, edge__backlog_s=backlog_s, deadline_s=deadline_s)
         for rate, backlog_s, deadline_s in itertools.product((1e4, 1e5, 1e6, 1e7), (0.0, 0.05, 0.5), (0.05, 0.3))
     ]
     policy = BundlePolicy(bundle)
     cases = [(observation, policy.decide(observation), float(policy.scores(observation).max())) for observation in observations]
-    write_lines(folder / "decisions.json", KeptDecisions(key.public, bundle.manifest.digest, cases))
+    write_lines(folder / "decisions.json", KeptDecisions(bundle.manifest.digest, cases))
 
 
 def write_lines(path: Path, value: object) -> None:

@@ -2,7 +2,7 @@
 
 messages.json     frames, and the values that they had
 model/            a model folder; answers.json has an input and its outputs
-bundle/           a signed bundle; decisions.json has its signer, observations and its decisions
+bundle/           a bundle; decisions.json has observations and its decisions
 profile.json      a profile; profile-values.json has the values that it had
 """
 
@@ -42,7 +42,6 @@ class KeptAnswers(msgspec.Struct):
 
 
 class KeptDecisions(msgspec.Struct):
-    signer: str
     digest: str
     cases: list[tuple[Observation, Decision, float]]
     """With the decision's score."""

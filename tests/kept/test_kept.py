@@ -102,7 +102,7 @@ def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> N
         with pytest.raises(InvalidBundle, match="train the bundle again"):
             load_bundle(folder / "bundle")
         return
-    bundle = load_bundle(folder / "bundle", {kept.signer})
+    bundle = load_bundle(folder / "bundle")
     assert bundle.manifest.digest == kept.digest
     assert_new_fields_are_empty(bundle.manifest, folder / "bundle" / "manifest.json", frozenset({"provenance"}))
     policy = BundlePolicy(bundle)

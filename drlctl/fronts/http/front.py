@@ -1,4 +1,4 @@
-"""The HTTP server of a device, or of `drlctl up`: status pages, the addresses below /v2, and the page."""
+"""The HTTP server of a device: status pages, the addresses below /v2, and the page."""
 
 from __future__ import annotations
 
@@ -23,15 +23,12 @@ class HttpFront:
         self._server = config.serve(health, page_routes(controller), self._api)
         self.address = self._server.address
 
-    def open(
-        self, device: str, models: Collection[str], local: LocalLink | None = None, keys: Path | None = None, state: Path | None = None
-    ) -> None:
+    def open(self, device: str, models: Collection[str], local: LocalLink | None = None, keys: Path | None = None) -> None:
         """Pass requests for these models to a device of this host.
 
-        `device`: the address on which it listens; empty for the one that is published in `state`.  `keys`: the folder of its keys.
-        `local`: its link, if it runs in this process.
+        `device`: the address on which it listens.  `keys`: the folder of its keys.  `local`: its link, if it runs in this process.
         """
-        self._client = AsyncClient(from_this_host(device), state, insecure=True, keys=keys)
+        self._client = AsyncClient(from_this_host(device), insecure=True, keys=keys)
         if local is not None:
             send_through(self._client, local)
         self._api.open(self._client, models)

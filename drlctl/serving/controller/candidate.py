@@ -11,7 +11,6 @@ from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.messages import DecisionOrigin, Ended, Outcome, ReleaseRef
-from drlctl.runtime.messages.common import LARGEST
 from drlctl.serving.controller.trial import Trial, TrialState
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.description import parse_description
@@ -31,10 +30,10 @@ class LoadedRelease:
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 
-    def ref(self, max_drift: float) -> ReleaseRef:
+    def ref(self) -> ReleaseRef:
         """The release and the limit for drift, as a Rollout names them."""
         file = self.file
-        return ReleaseRef(number=self.release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=min(max_drift, LARGEST))
+        return ReleaseRef(number=self.release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=self.scenario.site.max_drift)
 
     def find_policy(self, origin: DecisionOrigin) -> ModelPolicy | None:
         """The policy that had this request; None if it is not of this release."""

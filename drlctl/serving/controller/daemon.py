@@ -2,10 +2,8 @@
 
     one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a change > poll
     each second   look for an order of the operator; save the state of the rollout
-    SIGHUP        make a release of the served bundle
     two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
-    SIGTERM       reports not ready, answers queued messages, and stops when there are no more, or after the grace period
-    again         stops at once
+    SIGTERM       save the state and stop; the devices go on deciding
 
 Signal handlers only set a flag and wake the loop.
 """
@@ -17,10 +15,9 @@ import gc
 import logging
 import os
 import platform
-import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
-from types import FrameType
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -28,7 +25,7 @@ import numpy as np
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.host.signals import stopping_on_signals
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     ChunkQuery,
@@ -48,7 +45,6 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
-from drlctl.serving.controller.config import DaemonConfig
 from drlctl.serving.controller.file_server import FileServer
 from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.page.routes import page_routes
@@ -59,22 +55,20 @@ from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.shares import TimeShares
 from drlctl.serving.controller.summary import troubles_of, with_devices
 from drlctl.serving.controller.supervisor import Supervisor
+from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.site.folder import measured_dir
-from drlctl.serving.site.members import has_members
+from drlctl.serving.site.members import read_members
 from drlctl.serving.site.registry import Registry
 from drlctl.serving.systemd import notifying
 
 log = logging.getLogger(__name__)
 
 BATCH = 64
-"""Messages that are answered before the loop checks signals and reloads."""
+"""Messages that are answered before the loop checks signals."""
 IDLE_S = 0.5
 """Longest time between two iterations of the loop."""
 LIVE_S = 5.0
 """Time without an iteration after which the loop counts as hung: ten idle periods."""
-QUIET_S = 0.5
-"""While stopping: time without questions after which no more are expected.  It is long enough for a peer on a busy host."""
-DRAIN_POLL_S = 0.02
 CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
 MAX_KEPT_BYTES = 4096
@@ -88,57 +82,57 @@ STRANGER_BYTES = 24 << 20
 
 
 class Daemon:
-    """One controller process."""
+    """The controller of the site in a folder."""
 
-    def __init__(self, config: DaemonConfig) -> None:
-        """Raises InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
-        self._config = config
+    def __init__(self, site: Path) -> None:
+        """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
+        members = read_members(site)
+        self._listen = members.listen
+        self._keys = site / "keys"
+        self._pages = PagesConfig(address=members.http, keys=self._keys, certificate=self._keys / "http.pem")
+        if members.has_open_pages:
+            self._pages = PagesConfig(address=members.http)
         self._page = ""
         self.metrics = Metrics(self.ready)
-        self._registry = Registry(config.site) if config.site is not None and has_members(config.site) else None
-        self._recorder = Recorder(measured_dir(config.site)) if config.site is not None else None
-        self._source = ReleaseSource(config.bundle, config.site, config.keys)
-        self._supervisor = Supervisor(self._source.first, self.metrics, config.max_drift, self._recorder)
+        self._registry = Registry(site)
+        self._recorder = Recorder(measured_dir(site))
+        self._source = ReleaseSource(site)
+        self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
         self._rollout = self._supervisor.rollout()
         """As the nodes were last told."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._waker = Waker()
-        self._releases = ReleaseKeeper(self._source, self._supervisor, self.metrics, self._waker.wake)
+        self._releases = ReleaseKeeper(self._source, self._supervisor, self._waker.wake)
         self._files = FileServer(self._source.folder.store, self._waker.wake)
-        self._reload_wanted = False
-        self._stop_at_s: float | None = None
-        self._ticked_at_s = self._heard_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
+        self._is_stopping = False
+        self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
 
-    def run(self, announce: Callable[[dict[str, object]], None]) -> int:
-        """Serve until SIGTERM and return the exit code.  `announce` is called once, with the addresses."""
-        require_posix()
+    def run(self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False) -> None:
+        """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
         allow_open_files()
         with contextlib.ExitStack() as stack:
-            stack.enter_context(self._signals())  # first, so that no signal interrupts the closing
+            stack.enter_context(stopping_on_signals(self._stop))  # first, so that no signal interrupts the closing
             stack.callback(self._waker.close)
             stack.callback(self._source.close)
             stack.callback(self._releases.close)
             stack.callback(self._files.close)
-            if self._recorder is not None:
-                stack.callback(self._recorder.close)
+            stack.callback(self._recorder.close)
             page = page_routes(self._supervisor, self.ready)
-            context = stack.enter_context(Context(str(self._config.keys or ""), self._config.insecure))
+            context = stack.enter_context(Context(str(self._keys)))
             router = stack.enter_context(
-                contextlib.closing(context.router(self._config.listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
+                contextlib.closing(context.router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
             )
-            http = stack.enter_context(contextlib.closing(self._config.pages().serve(self, page))) if self._config.http else None
-            self._page = _for_others(http.address) if http else ""
-            parent = Descriptor(0) if self._config.exit_with_parent else None
+            http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
+            self._page = _for_others(http.address)
+            parent = Descriptor(0) if exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
-            announce({"ready": True, "address": router.address, "http": http.address if http else None, "policies": self._list_policies()})
+            announce({"ready": True, "address": router.address, "http": http.address, "policies": self._list_policies()})
             stack.enter_context(notifying(self))
             gc.collect()
             gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
             self._loop(router, poller, parent)
-            log.info("stopped after %s", self.metrics.decisions.totals() or "no request")
-        return 0
 
     # ------------------------------------------------------------ status pages
 
@@ -147,8 +141,8 @@ class Daemon:
         return time.monotonic() - self._ticked_at_s < LIVE_S
 
     def ready(self) -> bool:
-        """Whether a bundle is loaded and the daemon is not stopping."""
-        return self._stop_at_s is None and self.live()
+        """Whether the loop runs and the daemon is not stopping."""
+        return not self._is_stopping and self.live()
 
     def status(self) -> dict[str, object]:
         """The content of /status."""
@@ -157,7 +151,6 @@ class Daemon:
             "live": self.live(),
             "pid": os.getpid(),
             "policies": self._list_policies(),
-            "last_reload": self._releases.last_reload,
             "decisions": self.metrics.decisions.totals(),
             "troubles": troubles_of(self._supervisor, self._registry),
             "limits": self.metrics.limits.sentences(time.monotonic()),
@@ -177,18 +170,13 @@ class Daemon:
     # ------------------------------------------------------------ the loop
 
     def _loop(self, router: Router, poller: Poller, parent: Descriptor | None) -> None:
-        while not self._finished():
-            ready = poller.wait(IDLE_S if self._stop_at_s is None else DRAIN_POLL_S)
+        while not self._is_stopping:
+            ready = poller.wait(IDLE_S)
             self._ticked_at_s = time.monotonic()
             if parent is not None and parent in ready and not os.read(0, 4096):
-                log.info("the parent process has ended")
-                poller.remove(parent)
-                self._stop()
+                return
             if self._waker in ready:
                 self._waker.clear()
-                if self._reload_wanted:
-                    self._reload_wanted = False
-                    self._releases.reload()
                 self._releases.take_loaded()
                 for answer in self._files.answers():
                     self._send(router, *answer)
@@ -209,16 +197,9 @@ class Daemon:
 
     def _follow_members(self, router: Router) -> None:
         """Tell the machines of a site what has changed for them, and forget the removed ones."""
-        if self._registry is not None:
-            for change in self._registry.changes(has_direct_route=self._supervisor.loaded.scenario.topology.has_direct_route):
-                self._send(router, *change)
-            self._supervisor.forget(self._registry.removed)
-
-    def _finished(self) -> bool:
-        if self._stop_at_s is None:
-            return False
-        now_s = time.monotonic()
-        return now_s - max(self._heard_at_s, self._stop_at_s) > QUIET_S or now_s - self._stop_at_s > self._config.grace_s
+        for change in self._registry.changes(has_direct_route=self._supervisor.loaded.scenario.topology.has_direct_route):
+            self._send(router, *change)
+        self._supervisor.forget(self._registry.removed)
 
     def _serve(self, router: Router) -> None:
         for _ in range(BATCH):
@@ -228,9 +209,7 @@ class Daemon:
                 self._caught_up_at_s = self._ticked_at_s
                 return
             name = Sender(received[0], router.sender).bound_name
-            if not name:
-                self._answer(router, *received)
-            elif not self._shares.is_used_up(name, began_at_s := time.monotonic()):
+            if not self._shares.is_used_up(name, began_at_s := time.monotonic()):
                 self._answer(router, *received)
                 self._shares.spend(name, time.monotonic() - began_at_s)
 
@@ -245,16 +224,17 @@ class Daemon:
             return  # without a request id there is no answer
         sender = Sender(peer, router.sender)
         holder = router.sender
-        if self._registry is not None and holder is not None and isinstance(message, JoinQuery | MembershipQuery):
+        assert holder is not None, "the router has keys"
+        if isinstance(message, JoinQuery | MembershipQuery):
             self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
             self._follow_members(router)  # so that its peers know a new machine before it connects
-        elif self._registry is not None and holder is not None and (refusal := self._registry.refusal(holder, message)):
+        elif refusal := self._registry.refusal(holder, message):
             self._refuse(router, peer, message, refusal)
         elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
             self._follow_members(router)
             self._send(router, peer, self._report(message.request_id))
-        elif router.sender is not None and "peer" not in router.sender.roles:
-            self._refuse(router, peer, message, f"{router.sender.name} needs the role peer here: see `drlctl keys allow`")
+        elif "peer" not in holder.roles:
+            self._refuse(router, peer, message, f"{holder.name} is no machine of this site, and may only ask for its status")
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
             self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
@@ -295,9 +275,8 @@ class Daemon:
         own = ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
-            stopping=self._stop_at_s is not None,
+            stopping=self._is_stopping,
             decisions=self.metrics.decisions.totals(),
-            reload_error=(self._releases.last_reload or {}).get("error", ""),
             page=self._page,
             software=SOFTWARE_VERSION,
             upgrades=self._other_versions.sentences(self._ticked_at_s),
@@ -321,31 +300,9 @@ class Daemon:
         if not router.send(peer, to_frames(message, tensors)):
             self.metrics.undeliverable.inc()
 
-    # ------------------------------------------------------------ signals and reloads
-
-    @contextlib.contextmanager
-    def _signals(self) -> Iterator[None]:
-        handlers = {signal.SIGTERM: self._on_stop, signal.SIGINT: self._on_stop, signal.SIGHUP: self._on_reload}
-        previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-        try:
-            yield
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
-
-    def _on_stop(self, number: int, _frame: FrameType | None) -> None:
-        if self._stop_at_s is not None:
-            os._exit(128 + number)
-        self._stop()
-
-    def _on_reload(self, _number: int, _frame: FrameType | None) -> None:
-        self._reload_wanted = True
-        self._waker.wake()
-
     def _stop(self) -> None:
-        if self._stop_at_s is None:
-            self._stop_at_s = time.monotonic()
-            self._waker.wake()
+        self._is_stopping = True
+        self._waker.wake()
 
     def _list_policies(self) -> dict[str, str]:
         return {model: policy.digest for model, policy in self._supervisor.loaded.policies.items()}

@@ -12,7 +12,7 @@ from drlctl.serving.controller.limits import Limits
 
 REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
-    "drift": "The queue price decided with measured speeds, because the device's drift is beyond `--max-drift`.",
+    "drift": "The queue price decided with measured speeds, because the device's drift is beyond `site.max_drift`.",
     "no_decision": "The policy raised an error, or its network gave a value that is not finite.",
     "bad_decision": "The device could not carry out the decision, or it exceeded the limit for privacy or for changed answers.",
     "peer_lost": "The request was lost with a node above, and decided again.",
@@ -25,7 +25,6 @@ DECISIONS = (("policy", "policy"), *(("fallback", reason) for reason in REASONS 
 """The usual pairs of `by` and `reason` in devices' reports."""
 
 
-RELOAD_RESULTS = ("ok", "refused")
 CANDIDATE_RESULTS = ("accepted", "rolled_back", "refused")
 
 
@@ -60,8 +59,6 @@ class Metrics:
         )
         gauge = Gauge("drlctl_ready", "1 while a bundle is loaded and the daemon is not stopping", registry=self.registry)
         gauge.set_function(lambda: float(ready()))
-        reloads = Counter("drlctl_bundle_reloads", "Requests to load the bundle again", ("result",), registry=self.registry)
-        self.reloads = {result: reloads.labels(result) for result in RELOAD_RESULTS}
         info = "Always 1; the labels are a model and the digest of its policy in use"
         self._info = Gauge("drlctl_policy_info", info, ("model", "digest"), registry=self.registry)
         cost = "Cost of the requests that devices have reported; wrong answers count with the profile's error rates"
@@ -69,7 +66,7 @@ class Metrics:
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
         self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
         self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
-        self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `--max-drift`", registry=self.registry)
+        self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `site.max_drift`", registry=self.registry)
         troubled = "Devices that cannot use a release, or whose policy fails"
         self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
         self.limits = Limits(self.registry)

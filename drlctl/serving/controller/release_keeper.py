@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.release_source import Proposal, ReleaseSource
 from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.site.releases import RolloutState
@@ -23,22 +21,19 @@ class _Job(NamedTuple):
     name: str
     """What sentences call the release."""
     order_id: int = 0
-    is_reload: bool = False
 
 
 class ReleaseKeeper:
     """One thread calls the methods.  Another one loads, and calls `wake` when `take_loaded` is due."""
 
-    def __init__(self, source: ReleaseSource, supervisor: Supervisor, metrics: Metrics, wake: Callable[[], None]) -> None:
+    def __init__(self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]) -> None:
         self._source = source
         self._supervisor = supervisor
-        self._metrics = metrics
         self._thread = JobThread("releases", _load, wake)
         self._seen_id = self._taken_id = source.state.order_id
         """Of the last order that was read, and of the last one that the supervisor has."""
         self._saved: RolloutState | None = None
         self._trouble = ""
-        self.last_reload: dict[str, str] | None = None
         supervisor.restore(source.state)
         if (resumed := _load(_Job(source.resumed, f"release {source.state.view.candidate}"))) is not None:
             self._offer(*resumed)
@@ -47,10 +42,6 @@ class ReleaseKeeper:
         """Save the state, and stop the thread."""
         self._thread.close()
         self.save()
-
-    def reload(self) -> None:
-        """Make a release of the served bundle, as it is now."""
-        self._thread.submit(_Job(self._source.reloaded, "the new bundle", is_reload=True))
 
     def check(self) -> None:
         """Look for a new order."""
@@ -82,21 +73,12 @@ class ReleaseKeeper:
 
     def _offer(self, job: _Job, proposal: Proposal | DrlctlError) -> None:
         self._taken_id = job.order_id or self._taken_id
-        error = ""
         try:
             if isinstance(proposal, DrlctlError):
                 raise proposal
             self._supervisor.offer(*proposal)
         except DrlctlError as exc:
-            error = str(exc)
-        if job.is_reload:
-            result = "refused" if error else "ok"
-            self.last_reload = {"at": datetime.now(UTC).isoformat(timespec="seconds"), "result": result, "error": error}
-            self._metrics.reloads[result].inc()
-        if error and job.is_reload:
-            log.warning("the new bundle is refused, the old one stays in use: %s", error)
-        elif error:
-            self._supervisor.refuse(job.name, error, is_ordered=bool(job.order_id))
+            self._supervisor.refuse(job.name, str(exc), is_ordered=bool(job.order_id))
 
     def _warn(self, trouble: str) -> None:
         if trouble != self._trouble:

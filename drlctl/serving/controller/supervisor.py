@@ -36,7 +36,6 @@ from drlctl.serving.controller.metrics import Metrics
 from drlctl.serving.controller.recorder import Recorded, Recorder
 from drlctl.serving.controller.roster import ReportingDevice, Roster, Sender
 from drlctl.serving.controller.trial import TrialState, Verdict
-from drlctl.serving.drift import MAX_DRIFT
 from drlctl.serving.model_policy import REFUSAL
 from drlctl.serving.site.releases import NUM_KEPT, RolloutState, Way
 
@@ -57,11 +56,9 @@ class Supervisor:
         self,
         loaded: LoadedRelease,
         metrics: Metrics,
-        max_drift: float = MAX_DRIFT,
         recorder: Recorder | None = None,
     ) -> None:
         self._metrics = metrics
-        self._max_drift = max_drift
         self._recorder = recorder
         self.loaded = loaded
         """The release in use."""
@@ -124,14 +121,14 @@ class Supervisor:
 
     def rollout(self, sender: Sender | None = None) -> Rollout:
         """The releases for a node; without `sender`, for a device that takes part in trials."""
-        present = self.loaded.ref(self._max_drift)
+        present = self.loaded.ref()
         if (candidate := self._candidate) is None:
             return Rollout(present=present)
         turn = candidate.trial.turn if candidate.trial is not None else None
         if sender is not None and candidate.trial is not None:
             device = self.devices.get(sender.device_id)
             turn = candidate.trial.turn_of(device.name) if device is not None else None
-        return Rollout(present=present, candidate=candidate.loaded.ref(self._max_drift), turn=turn)
+        return Rollout(present=present, candidate=candidate.loaded.ref(), turn=turn)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
         """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""

@@ -25,11 +25,14 @@ from drlctl.runtime.keys.keyring import Keyring, change_allowed, has_key, make_k
 from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, tcp_address
+from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, is_local, tcp_address
 from drlctl.serving.site.members import HOW_TO_INVITE
 from drlctl.serving.site.tokens import Token, to_sign
 
 MACHINE_NAME = "machine.json"
+SERVER_PORT = 7000
+DEVICE_LISTEN = "tcp://127.0.0.1:7001"
 ANSWER_S = 20.0
 """Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
 GLANCE_S = 4.0
@@ -54,6 +57,10 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """As in NodeConfig."""
     code_dir: str | None = None
     """The folder in which the operator has allowed code.  A service imports it from there too."""
+    servers: tuple[str, ...] | None = None
+    """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its home edge first."""
+    live_page: str | None = None
+    """Set by `drlctl up`: the address of the controller's live page, which this device shows in place of its own."""
 
     def changed(self, given: NodeOptions) -> NodeOptions:
         """These options, with those that are given."""
@@ -74,9 +81,27 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         """The address of the controller."""
         return tcp_address(self.controller_host, self.controller_port, self.controller_key)
 
+    @property
+    def listen(self) -> str:
+        """The address on which its node listens."""
+        if self.membership.tier == "device":
+            return self.options.listen or DEVICE_LISTEN
+        return self.options.listen or everywhere(SERVER_PORT)
+
+    @property
+    def needs_keys(self) -> bool:
+        """Whether connections to its node need keys.  Only a device that other hosts cannot reach takes them without."""
+        return self.membership.tier != "device" or not is_local(self.listen)
+
     def addresses(self, server: ServerPlace) -> tuple[str, ...]:
         """The addresses of a server above, the most likely first."""
         return tuple(tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
+
+
+def everywhere(port: int) -> str:
+    """The address for this port on all interfaces, with IPv6 if other machines need that."""
+    has_ipv6 = has_only_ipv6() or any(":" in host for host in hosts_for_others())
+    return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
 
 
 def read_machine(folder: Path) -> Machine | None:

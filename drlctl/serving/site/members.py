@@ -79,6 +79,8 @@ class Members(msgspec.Struct, kw_only=True):
     """HOST:PORT of its pages."""
     hosts: tuple[str, ...] = ()
     """Names of its host for tokens; empty: the addresses of that host."""
+    has_open_pages: bool = False
+    """Whether the pages have neither HTTPS nor a password, as in `drlctl up`.  Only this host may then reach them."""
     machines: list[Member] = []
     invitations: list[Invitation] = []
     removed: list[str] = []

@@ -37,6 +37,7 @@ from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
 from drlctl.serving.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.serving.site.folder import RELEASES_NAME
 
 NUM_KEPT = 5
 """The files of so many of the newest releases stay, and of so many that were in use."""
@@ -72,7 +73,7 @@ class ReleaseFolder:
     """The releases below `folder`.  Several processes may use it at once."""
 
     def __init__(self, folder: Path) -> None:
-        self.path = folder / "releases"
+        self.path = folder / RELEASES_NAME
         self._files = folder / "files"
         self._models = folder / "models"
         self.store = ArtifactStore(self._files, sys.maxsize)

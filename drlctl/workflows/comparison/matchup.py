@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from drlctl.agents.heuristics import HEURISTICS
@@ -22,6 +23,7 @@ from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.make_records import RecordSources, latency_forecast
+from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.experiments.studies.policies.comparison import Matchup
 from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
 from drlctl.runtime.artifacts.examples import load_sample
@@ -30,8 +32,9 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.system.cluster import NODE_ENTRY, cost_model_file
+from drlctl.serving.fallback import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, tau_rules, with_tau_rules
+from drlctl.workflows.site.local_site import launch_live_site
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
@@ -45,6 +48,7 @@ def live_matchup(
 
     `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
     all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
+    With a bundle, the nodes are a site that has released it, and the device decides.
     `nodes`: use these, with the fallback that they have, and start none.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
@@ -71,14 +75,18 @@ def live_matchup(
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
         in_process = with_tau_rules(names, simulated, rules, learned)
+        live: dict[str, Policy | OnDevice] = dict(simulated)
+        make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
+        if nodes is not None:
+            make_system = partial(nodes.system, scenario, profile, SPLIT)
+        elif bundle is not None:
+            live[LEARNED] = OnDevice(name=LEARNED)
+            make_system = partial(launch_live_site, scenario, bundle, profile, SPLIT)
+        observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
         yield Matchup(
             scenario=scenario,
-            policies=in_process,
-            make_system=lambda: (
-                nodes.system(scenario, profile, SPLIT)
-                if nodes is not None
-                else launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
-            ),
+            policies=with_tau_rules(names, live, rules, learned) | observing,  # a device shows no observations to a rule for tau
+            make_system=make_system,
             simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
             fallback=fallback,

@@ -1,8 +1,6 @@
 """The results of the job of `drlctl up`: its weights are kept, and a job on the served model releases each better version.
 
-    round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run folder
-
-The controller of such a system serves a site in a temporary folder, without keys, and the nodes take their models from its releases.
+round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run folder
 """
 
 from __future__ import annotations
@@ -16,21 +14,19 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import Bundle
 from drlctl.console.output import note
-from drlctl.envs.live.training_job import LiveJob
+from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.system import JobReport
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
-from drlctl.runtime.models.build import build_version, ensure_model, ensure_models
+from drlctl.runtime.messages import TauSpec
+from drlctl.runtime.models.build import build_version, ensure_model
 from drlctl.runtime.models.building.measure import write_manifest
-from drlctl.runtime.progress import Progress
-from drlctl.serving.model_policy import ModelPolicy
+from drlctl.runtime.node.launch import RunningNodes
 from drlctl.serving.site.releases import Order, ReleaseFolder
-from drlctl.system.cluster import PublishedSystem
 from drlctl.system.workload import labelled_workload
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import LOOK_S, end_of
 
@@ -41,32 +37,33 @@ PAUSE_S = 5.0
 
 
 @contextlib.contextmanager
-def temporary_site(scenario: Scenario, trained: Bundle | None, progress: Progress) -> Iterator[Path]:
-    """A site whose first release has the scenario's models, and this policy or the generalist.  Raises like `publish`.
+def attend_job(
+    scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, site: Path, root: Path, *, sends_workload: bool
+) -> Iterator[None]:
+    """Run the scenario's job, if it has one, on the nodes of a site.  A new run folder below `root` keeps its weights.
 
-    The policy stays for all versions, because they have the same stages and times.  It keeps the error rates of the first one.
-    """
-    model_dirs = ensure_models(scenario.models, progress)
-    bundle = trained or generalist_bundle(model_dirs[0], scenario)
-    for_all_versions = bundle.fitted(replace(bundle.manifest.cost_model, model_version=""))
-    with tempfile.TemporaryDirectory(prefix="drlctl-") as site:
-        publish(Path(site), model_dirs, [ModelPolicy(for_all_versions)], description=scenario, is_signed=False)
-        yield Path(site)
-
-
-@contextlib.contextmanager
-def attending_job(scenario: Scenario, system: PublishedSystem, site: Path | None, root: Path, *, sends_workload: bool) -> Iterator[None]:
-    """Keep the weights of the system's job, if it has one, in a new run folder below `root`.
-
-    `site`: the one to which better versions are released.  `sends_workload`: send requests with labels if the job trains their model.
+    `tau` as in `LiveJob.begin`.  `sends_workload`: send requests with labels if the job trains their model.  Raises SystemFailure.
     """
     with contextlib.ExitStack() as stack:
-        if (job := system.job) is not None:
+        if (job := live_job(scenario, nodes)) is not None:
+            note("the nodes load torch and the data of the job")
+            stack.enter_context(job).begin(0, tau)
+            stack.callback(lambda: note(describe_job(job.report)))
             run = create_run(root, scenario, seeds=[job.config.seed])
-            stack.enter_context(_keeping_last_weights(job, run) if site is None else VersionReleaser(job, site, run))
+            stack.enter_context(VersionReleaser(job, site, run) if scenario.trains_its_model else _keeping_last_weights(job, run))
         if sends_workload and scenario.trains_its_model:
-            stack.enter_context(labelled_workload(scenario, system.nodes.device_address))
+            stack.enter_context(labelled_workload(scenario, nodes.device_address))
         yield
+
+
+def describe_job(report: JobReport) -> str:
+    """A line of text about the result of the training job."""
+    if not report.num_rounds:
+        return "training job beside the requests: no round was finished"
+    return (
+        f"training job beside the requests: {report.num_rounds} rounds of {report.num_steps / report.num_rounds:.1f} local steps,"
+        f" test loss {report.initial_loss:.3f} to {report.final_loss:.3f}"
+    )
 
 
 @contextlib.contextmanager
@@ -139,7 +136,7 @@ class VersionReleaser:
                 return
             built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
             write_manifest(with_times_of(self._first, load_manifest(built)), built)
-            _, order = publish(self._site, [built], [], "direct", is_signed=False)
+            _, order = publish(self._site, [built], [], "direct")
             self._await(order)
             shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
             built.rename(self._run.path / MODEL_NAME)

@@ -29,7 +29,7 @@ from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.system.cluster import NODE_ENTRY
+from drlctl.serving.fallback import NODE_ENTRY
 from drlctl.system.profiles import find_pair, new_profile_path
 from drlctl.workflows.profiles.job_profiling import profile_job_live
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from drlctl.agents.learned.bundle import load_bundle
+from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
@@ -18,7 +19,6 @@ from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, read_allowed
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.models.build import ensure_trained_model
-from drlctl.runtime.node.launch import Process
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
@@ -36,19 +36,17 @@ from drlctl.serving.site.description import (
     read_description,
     select_keys,
 )
-from drlctl.serving.site.folder import NODE_NAME
-from drlctl.serving.site.machine import Machine, NodeOptions, own_key, read_machine, save_machine
+from drlctl.serving.site.folder import NODE_NAME, is_served
+from drlctl.serving.site.machine import Machine, NodeOptions, check_host, everywhere, own_key, read_machine, save_machine
 from drlctl.serving.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
+from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.serving.site.tokens import MAX_HOSTS, Token, encode_token
-from drlctl.system.monitor import until_stopped
-from drlctl.system.restarts import Restarter
+from drlctl.system.restarts import keep_running
 from drlctl.workflows.publishing import change_description, publish
-from drlctl.workflows.site.joined_node import everywhere, node_config
-from drlctl.workflows.site.services import Unit
+from drlctl.workflows.site.joined_node import node_config
+from drlctl.workflows.site.services import Unit, start_unit
 
 CONTROLLER_PORT, PAGE_PORT = 7003, 7103
-NODE_START_S = 600.0
-"""Enough to load large models."""
 
 
 class Change(NamedTuple):
@@ -111,6 +109,8 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
     if listen and not port_of(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
     check_listen(listen, insecure=False, keys=str(folder))
+    for host in hosts:
+        check_host(host)
     if http:
         parse_host_port(http)
     if not has_key(folder / "keys"):
@@ -126,11 +126,34 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
     ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
 
 
-def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions) -> Machine | None:
-    """Make the node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
-    key = own_key(folder / NODE_NAME).public
+def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str, hosts: Sequence[str]) -> None:
+    """Do `prepare_site`, and release the bundle unless the site has it.  Raises like `publish`, and InvalidConfig if the site runs."""
+    if is_served(folder):
+        raise InvalidConfig(f"another controller serves {folder}; `drlctl release --bundle` changes its policy")
+    if bundle is None:
+        read_members(folder)
+        prepare_site(folder, listen, http, hosts)
+        return
+    policy = ModelPolicy(load_bundle(bundle))
+    model = policy.cost_model.model
+    releases = ReleaseFolder(folder)
+    number = releases.coming()[0] or releases.present()
+    released = releases.read(number).release.policies if number else {}
+    model_dirs = []
+    if model not in released:
+        with ProgressLine() as progress:
+            model_dirs.append(ensure_trained_model(model, progress))
+    prepare_site(folder, listen, http, hosts)
+    if model_dirs or released[model].digest != policy.digest:
+        release, _ = publish(folder, model_dirs, [policy], "direct", tell=note)
+        note(f"release {release.number}: {release.label}", "`drlctl token new TIER` prints the line with which a machine joins")
+
+
+def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:
+    """Make a node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
+    key = own_key(folder / subfolder).public
     controller_key = Keyring(folder / "keys").own.public
-    known = read_machine(folder / NODE_NAME)
+    known = read_machine(folder / subfolder)
     with changing_members(folder) as members:
         if key in members.removed:
             return None
@@ -144,8 +167,8 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
             membership=members.membership(member, controller_key, members.by_hand(read_allowed(folder / "keys"))),
             options=(known.options if known is not None else NodeOptions()).changed(options),
         )
-        node_config(folder / NODE_NAME, machine)
-    save_machine(folder / NODE_NAME, machine)
+        node_config(folder / subfolder, machine)
+    save_machine(folder / subfolder, machine)
     return machine
 
 
@@ -189,19 +212,8 @@ def new_token(folder: Path, tier: Tier, valid_s: float, max_uses: int = 1) -> tu
 def run_first_machine(units: Sequence[Unit], on_ready: Callable[[], None]) -> None:
     """Run the controller and the node until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start."""
     with contextlib.ExitStack() as stack:
-        restarters = []
+        processes = []
         for unit in units:
-            process = Process([*unit.command, "--exit-with-parent"], unit.name, NODE_START_S, shows_log=True)
-            stack.callback(process.stop)
-            restarters.append(Restarter(unit.name, partial(_same, process), process.restart))
-        on_ready()
-        until_stopped(partial(_check, restarters))
-
-
-def _same(process: Process) -> Process:
-    return process
-
-
-def _check(restarters: Sequence[Restarter]) -> None:
-    for restarter in restarters:
-        restarter.check()
+            processes.append(start_unit(unit))
+            stack.callback(processes[-1].stop)
+        keep_running(processes, on_ready)

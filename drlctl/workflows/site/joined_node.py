@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import sys
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -14,36 +15,26 @@ from msgspec.structs import replace
 from drlctl.runtime.config import named_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.extras import require
-from drlctl.runtime.files import locked
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.keys.identity import with_key
 from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess, allowed_names
-from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
-from drlctl.runtime.transport.sockets import from_this_host, host_of, is_local, is_wildcard, port_of, tcp_address
+from drlctl.runtime.transport.ip_version import hosts_for_others
+from drlctl.runtime.transport.sockets import host_of, is_local, is_wildcard, port_of
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.node import serve
 from drlctl.serving.site.certificate import ensure_certificate
 from drlctl.serving.site.description import parse_description
+from drlctl.serving.site.folder import occupy
 from drlctl.serving.site.follower import Follower
-from drlctl.serving.site.machine import Machine, own_key
+from drlctl.serving.site.machine import Machine
 from drlctl.serving.systemd import counts_as_started
-from drlctl.system.state import STATE_NAME, RunningState, remove_state, start_s, write_state
 
-SERVER_PORT = 7000
-DEVICE_LISTEN = "tcp://127.0.0.1:7001"
 DEVICE_HTTP = "127.0.0.1:8000"
 DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
 """The keys of a topology that no server reads."""
-
-
-def everywhere(port: int) -> str:
-    """The address for this port on all interfaces, with IPv6 if other machines need that."""
-    has_ipv6 = has_only_ipv6() or any(":" in host for host in hosts_for_others())
-    return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
 
 
 def node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
@@ -56,16 +47,15 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     membership = machine.membership
     options = machine.options
     is_device = membership.tier == "device"
-    listen = machine.options.listen or (DEVICE_LISTEN if is_device else everywhere(SERVER_PORT))
+    listen = machine.listen
     if not is_device and not port_of(listen):
         raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
     config = NodeConfig(
         name=membership.name,
         tier=membership.tier,
         listen=listen,
-        keys="" if is_device and is_local(listen) else str(folder / "keys"),
+        keys=str(folder / "keys") if machine.needs_keys else "",
         upstream=machine.addresses(membership.above[0])[0] if membership.tier == "edge" and membership.above else "",
-        edges_in_keyring=is_device,
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
         controller=machine.controller,
@@ -82,8 +72,12 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     if not is_device:
         return config
     workload = scenario.workload
+    known = [address for server in membership.above for address in machine.addresses(server)]
+    reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
     return replace(
         config,
+        other_edges=tuple(address for address in options.servers or () if address in known),
+        edges_in_keyring=reaches_all,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
         max_traces_per_s=scenario.site.max_traces_per_s,
@@ -156,7 +150,7 @@ class SiteConfigurator:
         if config.tier == "device" and pages is not None:
             from drlctl.fronts.http.front import HttpFront
 
-            make_front = HttpFront
+            make_front = partial(HttpFront, controller=self._machine.options.live_page or "")
         if not config.traces_url:
             return serve(config, pages, None, make_front, configurator=self)
         from drlctl.serving.traces import Traces
@@ -195,13 +189,8 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
         node_config(folder, newer)
 
     with contextlib.ExitStack() as stack:
-        try:
-            stack.enter_context(locked(folder / ".running.lock", wait=False))
-        except BlockingIOError as exc:
-            raise InvalidConfig(f"the node of {folder} runs already; `drlctl status` shows it") from exc
+        stack.enter_context(occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"))
         stack.enter_context(contextlib.closing(Follower(folder, machine, _query(machine, config), accept, configurator.follow_membership)))
-        _publish(folder, machine, config)
-        stack.callback(remove_state, folder / STATE_NAME, os.getpid())
         try:
             code = configurator.run_node(exit_with_parent=exit_with_parent)
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception
@@ -220,11 +209,3 @@ def _query(machine: Machine, config: NodeConfig) -> MembershipQuery:
     exact = machine.options.address or ("" if is_wildcard(config.listen) else host_of(config.listen))
     hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
     return MembershipQuery(request_id=0, place=Place(hosts=hosts, port=port_of(config.listen)), is_exact=bool(exact))
-
-
-def _publish(folder: Path, machine: Machine, config: NodeConfig) -> None:
-    """Let `drlctl infer`, `drlctl status` and clients on this host find the node."""
-    address = from_this_host(with_key(config.listen, own_key(folder).public) if config.keys else config.listen)
-    state = RunningState(scenario="site", model="", pid=os.getpid(), started_at_s=start_s(os.getpid()), addresses={config.tier: address})
-    with contextlib.suppress(OSError):  # on a full disk the node still serves, and clients can name its address
-        write_state(state, folder / STATE_NAME)

@@ -14,10 +14,12 @@ from typing import NamedTuple
 
 from drlctl.runtime.errors import InvalidConfig, SystemFailure
 from drlctl.runtime.files import user_id
+from drlctl.runtime.node.launch import Process
 from drlctl.serving.site.folder import NODE_NAME
-from drlctl.serving.site.members import read_members
 
 UNIT_DIR = Path("/etc/systemd/system")
+START_S = 600.0
+"""Enough to load large models."""
 
 
 class Unit(NamedTuple):
@@ -44,14 +46,20 @@ class Unit(NamedTuple):
 
 def controller_unit(folder: Path) -> Unit:
     """The controller of the site in this folder."""
-    members = read_members(folder)
-    pages = ["--http", members.http, "--certificate", str(folder / "keys" / "http.pem")]
-    return Unit("controller", ["serve", "--site", str(folder), "--listen", members.listen, *pages], folder, [folder / NODE_NAME])
+    return Unit("controller", ["serve", "--site", str(folder)], folder, [folder / NODE_NAME])
 
 
 def node_unit(folder: Path) -> Unit:
     """The node of the machine with this folder."""
     return Unit("node", ["join", "--folder", str(folder)], folder)
+
+
+def start_unit(unit: Unit, logs: Path | None = None) -> Process:
+    """Run a unit as a child process, without systemd.  It logs into the folder `logs`, or else to stderr.  Raises SystemFailure."""
+    command = [*unit.command, "--exit-with-parent"]
+    if logs is None:
+        return Process(command, unit.name, START_S, shows_log=True)
+    return Process(command, unit.name, START_S, logs / f"{unit.name}.log")
 
 
 def unit_text(unit: Unit, user: str) -> str:

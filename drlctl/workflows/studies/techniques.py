@@ -33,7 +33,7 @@ from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, between
-from drlctl.system.cluster import NODE_ENTRY
+from drlctl.serving.fallback import NODE_ENTRY
 from drlctl.workflows.comparison.evaluation import with_evaluation
 from drlctl.workflows.comparison.matchup import record_sources
 from drlctl.workflows.modelling.models import show_model

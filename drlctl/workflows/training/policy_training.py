@@ -88,8 +88,6 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     for part, trained in spread(train_part, parts, ray=ray, progress=progress):
         assert part.folder is not None
         folder = TrainingFolder(part.folder)
-        if ray:
-            folder.save_bundle(folder.load_bundle())  # this signs it, for which the workers have no key
         results.append(msgspec.structs.replace(trained, bundle=str(folder.bundle_path)))
     return sorted(results, key=lambda trained: trained.seed)
 

@@ -31,7 +31,7 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     policies: Mapping[str, EvaluatedPolicy]
     make_system: Callable[[], System]
     simulated_policies: Mapping[str, EvaluatedPolicy] = {}
-    """The same policies for the simulator.  They decide in this process, also the one that a daemon serves live."""
+    """The same policies for the simulator.  They decide in this process, also the one that the device runs live."""
     make_simulator: Callable[[], System] | None = None
     fallback: Policy | None = None
     """Decides in the simulator when a policy has no decision, as the device's fallback does live."""

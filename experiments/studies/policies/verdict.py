@@ -72,7 +72,7 @@ def _conclusion(summary: Summary) -> str:
 
 
 def _live_check(summary: Summary, live: Summary) -> Iterator[str]:
-    yield f"LIVE check: the best {len(live.policies)} on {len(live.seeds)} of these episodes, learned through the daemon"
+    yield f"LIVE check: the best {len(live.policies)} on {len(live.seeds)} of these episodes, learned on a site's device"
     gap = summary.sim_to_live
     if gap is not None and (errors := gap.cost_pct_error_by_policy.values()):
         yield f"  their simulated cost is {min(errors):+.1f}% to {max(errors):+.1f}% off the live one"

@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
+NUM_CHILD_ATTEMPTS = 4
+"""A node whose parent process waits for it gives up after so many, so that the parent can tell the reason."""
 
 Job = LoadRelease | KeepRelease
 
@@ -83,7 +85,6 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._store = provision.store
         self._policies = policies
         self._configurator = configurator
-        self._own_models = provision.models
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
@@ -108,8 +109,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def first(self) -> ReleaseLoaded | None:
         """The release with which the node starts: the one that it used last, or else the controller's.
 
-        A node with models of its own needs none. Any other waits, for as long as it takes, and tells log and controller why.
-        Raises OtherConfiguration.
+        None without a controller. The node waits for it, and tells log and controller why.
+        Raises OtherConfiguration, and InvalidRelease in a child process that has failed NUM_CHILD_ATTEMPTS times.
         """
         if not self._config.controller:
             return None
@@ -119,10 +120,11 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 self._keep(ref)
                 return loaded
             log.warning("release %d of the last start is not used: %s", ref.number, loaded.error)
-        return self._wait_for_release() if self._config.takes_released_models else None
+        return self._wait_for_release()
 
     def _wait_for_release(self) -> ReleaseLoaded:
         error = logged = ""
+        num_attempts = 0
         with Session(self._context, self._config.controller) as session:
             while True:
                 try:
@@ -134,6 +136,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                         self._keep(ref)
                         return loaded
                     reason = error = loaded.error[:MAX_ERROR_CHARS]
+                num_attempts += 1
+                if self._config.exit_with_parent and num_attempts == NUM_CHILD_ATTEMPTS:
+                    raise InvalidRelease(reason)
                 if reason != logged:
                     log.warning("the node waits for its controller's release: %s", reason)
                     logged = reason
@@ -143,8 +148,6 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         session.send(NodeReport(name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)))
         while (received := session.receive(CONNECT_S)) is not None:
             match received[0]:
-                case Rollout(present=None):
-                    raise InvalidRelease("the controller has no release: start it with `drlctl serve --site`")
                 case Rollout(present=ReleaseRef() as ref):
                     return ref
                 case Refused(message=text):
@@ -190,13 +193,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         needs_restart = self._configurator is not None and not self._configurator.fits(release.description)
         if needs_restart and not self._hashes:  # the node is still starting
             raise OtherConfiguration(release)
-        models = self._models_of(release)
+        models = release.models
         hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)
         manifests = [self._manifest(model, session) for model in models]
         hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
         self._store.hold("loaded", hashes)
-        policies = self._load_policies(release, manifests or self._own_models, ref.max_drift, session)
+        policies = self._load_policies(release, manifests, ref.max_drift, session)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
@@ -220,17 +223,6 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 files = [fetch_small(session, file, self._store) for file in released.files]
                 policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift)
         return policies
-
-    def _models_of(self, release: Release) -> Sequence[ReleasedModel]:
-        """Those that the node takes."""
-        for own in self._own_models:
-            if (version := release.versions.get(own.model, own.version)) != own.version:
-                raise InvalidRelease(f"the node has its own version of {own.model}, not {version}: start it with --released")
-        if not self._config.takes_released_models:
-            return ()
-        if not release.models:
-            raise InvalidRelease("the release has no models: give the node its own, or start the controller with `drlctl serve --site`")
-        return release.models
 
     def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
         manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")

@@ -7,10 +7,8 @@ import contextlib
 import http.client
 import json
 import shutil
-import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,25 +16,23 @@ from urllib.parse import urlsplit
 
 import numpy as np
 import onnxruntime as ort
-import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.envs.scenario import load_scenario
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.inference_protocol import DATATYPES
-from drlctl.runtime.keys.keyring import make_keys, read_token
-from drlctl.runtime.profiling.profile import save_profile
+from drlctl.runtime.keys.keyring import read_token
 from drlctl.serving import http_server
 from drlctl.serving.http_status import PagesConfig
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.site.local_site import find_free_port
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
-from tests.drlctl.processes import ENVIRONMENT, until
+from tests.drlctl.processes import daemon, run_joined, until, up
 from tests.drlctl.serving.controller.test_page import browser  # noqa: F401  # a fixture
 from tests.drlctl.serving.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
-from tests.drlctl.system.test_up import SCENARIO, up
-from tests.envs.profiles import make_profile
 
 pytestmark = pytest.mark.timed
 
@@ -250,38 +246,25 @@ def test_no_damaged_picture_gives_status_500(front: str, at: int, damage: bytes)
     assert ask(front, f"{PICTURES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
 
 
-def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Path, certificate: Path) -> None:  # noqa: F811
+def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Path) -> None:
     """It listens on all interfaces, as on a real host."""
-    make_keys(tmp_path / "keys")
+    prepare_site(tmp_path / "site")
+    publish(tmp_path / "site", [models["tomatoes"]])
     (tmp_path / "a.png").write_bytes(as_png(tomato()))
-    options = ("--keys", tmp_path / "keys", "--certificate", certificate, "--listen", "tcp://0.0.0.0:*", "--http", "localhost:0")
-    command = [sys.executable, "-m", "drlctl", "node", "--tier", "device", "--model-dir", models["tomatoes"], *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as node:
-        try:
-            assert node.stdout is not None
-            address = json.loads(node.stdout.readline())["http"]
-            request = ("--cacert", certificate, "--data-binary", f"@{tmp_path}/a.png", f"{address}{PICTURES}?deadline_s=30")
-            assert "token" in curl(*request)["error"]
-            assert curl("--oauth2-bearer", read_token(tmp_path / "keys"), *request)["objects"][0]["corners"] == list(CORNERS)
-            assert curl("--cacert", certificate, f"{address}/v2/health/live") == {"live": True}
-        finally:
-            node.terminate()
-    assert node.returncode == 0
-
-
-def test_an_applications_model_is_not_emulated(digits_model: Path, tmp_path: Path) -> None:
-    with up("--model=digits-cnn", tmp_path / "running.json") as running:
-        answer = curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer?deadline_s=30")
-    assert (running.ready["scenario"], answer["answer"], answer["parameters"]["emulated"]) == ("local", "7", False)
+    options = ("--folder", str(tmp_path), "--listen", f"tcp://0.0.0.0:{find_free_port()}", "--http", "0.0.0.0:0")
+    with daemon(tmp_path / "site") as controller, run_joined(controller, "device", *options) as device:
+        address = device.ready["http"].replace("0.0.0.0", "localhost")
+        trust = ("--cacert", tmp_path / "keys" / "http.crt")
+        request = (*trust, "--data-binary", f"@{tmp_path}/a.png", f"{address}{PICTURES}?deadline_s=30")
+        assert "token" in curl(*request)["error"]
+        assert curl("--oauth2-bearer", read_token(tmp_path / "keys"), *request)["objects"][0]["corners"] == list(CORNERS)
+        assert curl(*trust, f"{address}/v2/health/live") == {"live": True}
 
 
 @pytest.fixture(scope="module")
 def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """`drlctl up` for digits, with a profile by which the device is much slower than the edge."""
-    folder = tmp_path_factory.mktemp("up")
-    (folder / "real.toml").write_text(SCENARIO)
-    save_profile(make_profile(load_scenario(folder / "real.toml")), folder / "profile.json")
-    with up(folder / "real.toml", folder / "running.json", "--profile", str(folder / "profile.json"), "--max-drift", "inf") as system:
+    """`drlctl up` for digits, with a device that is much slower than the edge."""
+    with up(tmp_path_factory.mktemp("up"), "local", "--set", "topology.device.full_model_s=0.3") as system:
         yield system
 
 
@@ -311,11 +294,8 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(running: Any
             return bool(result.get_response()["parameters"]["computed_on"] == "device")
 
         until(lambda: not is_on_device(), LIMIT_S)
-        launcher = psutil.Process(running.process.pid)
-        (controller,) = (child for child in launcher.children() if "serve" in child.cmdline())
-        (edge,) = (child for child in launcher.children() if any(word.endswith("edge.json") for word in child.cmdline()))
-        for process in (edge, controller):
-            process.send_signal(signal.SIGKILL)
+        for name in ("edge", "controller"):
+            running.children[name].kill()
         until(is_on_device, LIMIT_S)
         until(lambda: not is_on_device(), LIMIT_S)
         assert curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer")["answer"] == "7"

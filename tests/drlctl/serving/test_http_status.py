@@ -19,11 +19,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from starlette.responses import Response, StreamingResponse
 
-from drlctl.commands.options import pages_config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.keyring import make_keys
 from drlctl.serving import http_server
-from drlctl.serving.controller.config import DaemonConfig
 from drlctl.serving.http_status import HttpStatus, PagesConfig
 
 TOKEN = "a-token"
@@ -81,13 +78,6 @@ def test_keys_without_a_usable_token_open_no_page(tmp_path: Path, content: bytes
         (tmp_path / "http.token").write_bytes(content)
     with pytest.raises(InvalidConfig, match=r"http\.token"):
         PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())
-
-
-def test_local_pages_of_a_node_with_default_keys_need_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node has keys because other hosts can reach it."""
-    make_keys(tmp_path)
-    monkeypatch.setenv("DRLCTL_KEYS", str(tmp_path))
-    assert pages_config("127.0.0.1:0", None, None, False, "tcp://0.0.0.0:7000").keys == tmp_path
 
 
 @pytest.mark.slow
@@ -150,8 +140,8 @@ def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.M
 def test_other_hosts_need_a_certificate_and_keys(tmp_path: Path, certificate: Path) -> None:
     """The errors name what is missing."""
 
-    def config(**options: object) -> DaemonConfig:
-        return DaemonConfig(bundle=tmp_path, http="0.0.0.0:0", **options)  # type: ignore[arg-type]
+    def config(**options: object) -> PagesConfig:
+        return PagesConfig(address="0.0.0.0:0", **options)  # type: ignore[arg-type]
 
     with pytest.raises(InvalidConfig, match="drlctl keys new"):
         config(certificate=certificate)

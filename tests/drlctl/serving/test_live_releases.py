@@ -38,10 +38,10 @@ from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.node_metrics import NodeHealth
 from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
 from drlctl.system.client import Client
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import RolloutEnd, end_of
 from drlctl.workflows.site import moving
+from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
@@ -108,7 +108,7 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
     right = {(old.version, "c"), (new.version, "x")}
     keys = site / "keys"
     with contextlib.ExitStack() as stack:
-        controller = stack.enter_context(daemon(f"--site={site}"))
+        controller = stack.enter_context(daemon(site))
         edge = stack.enter_context(joined(site, "edge", controller.address))
         device = stack.enter_context(joined(site, "device", controller.address, edge.address))
         busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
@@ -154,7 +154,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
     options = ModelOptions(data=paint(tmp_path, a="maroon", b="lime", c="blue"), variants=("fp32",), settings=Settings(**PLAIN))
     broken = build_spec(add_spec(str(file), options), tmp_path)
     with (
-        daemon(f"--site={site}") as controller,
+        daemon(site) as controller,
         joined(site, "device", controller.address) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
@@ -173,16 +173,16 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
 
 
 @pytest.mark.live
-def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_again(site: Path, versions: tuple[Built, Built]) -> None:
+def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_again(site: Path) -> None:
     keys, store = site.parent / "keys", site.parent / "store"
     make_keys(keys)
     allow(site / "keys", "edge", Keyring(keys).own.public, ("peer",))
     file = ReleaseFolder(site).read(1).file
     job = LoadRelease(ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0))
-    with daemon(f"--site={site}") as controller, Context(str(keys)) as context:
+    with daemon(site) as controller, Context(str(keys)) as context:
 
-        def error(**own: object) -> str:
-            config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store), **own)
+        def error() -> str:
+            config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store))
             with contextlib.closing(ReleaseLoader(config, context, Provision(config), None, lambda: None)) as loader:
                 loader.submit(job)
                 until(lambda: bool(loader.done), 30.0)
@@ -195,7 +195,6 @@ def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_agai
         for path in store.iterdir():
             path.write_bytes(b"damaged")
         assert error() == ""
-        assert "its own version" in error(model_dirs=(str(versions[1].folder),))
 
 
 @pytest.mark.live
@@ -203,7 +202,7 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
     site: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with contextlib.ExitStack() as stack:
-        controller = stack.enter_context(daemon(f"--site={site}"))
+        controller = stack.enter_context(daemon(site))
         context = stack.enter_context(Context(str(site / "keys")))
         yard = stack.enter_context(joined(site, "edge", controller.address, name="yard"))
 

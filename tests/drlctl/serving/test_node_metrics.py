@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
@@ -20,7 +17,7 @@ from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.task import Task
 from drlctl.serving.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
-from tests.drlctl.processes import ANSWER_LIMIT_S, ENVIRONMENT, page, until
+from tests.drlctl.processes import ANSWER_LIMIT_S, DaemonProcess, page, run_joined, until
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
@@ -140,24 +137,17 @@ def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.live
-def test_a_node_serves_its_pages(digits_model: Path) -> None:
+def test_a_node_serves_its_pages(running: DaemonProcess) -> None:
     """From its start until it ends."""
-    command = [sys.executable, "-m", "drlctl", "node", "--tier", "edge", "--http", "127.0.0.1:0"]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
-    try:
-        assert process.stdout is not None
-        http = json.loads(process.stdout.readline())["http"]
+    with run_joined(running, "edge", "--http", "127.0.0.1:0") as edge:
+        http = edge.ready["http"]
         until(lambda: page(http + "/readyz")[0] == 200)
         assert page(http + "/livez")[0] == 200
         assert json.loads(page(http + "/status")[1])["tier"] == "edge"
         metrics = page(http + "/metrics")[1]
         assert all(f'drlctl_node_requests_total{{result="{result}"}} 0.0' in metrics for result in RESULTS)
         assert "process_cpu_seconds_total" in metrics
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=ANSWER_LIMIT_S)
-    finally:
-        process.kill()
-    assert process.returncode == 0
+        assert edge.stop(ANSWER_LIMIT_S) == 0
 
 
 def test_a_name_cannot_add_a_metric() -> None:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
-import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from drlctl.serving.systemd import _watchdog_period_s, counts_as_started, notifying
-from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, until
+from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, DaemonProcess, run_joined, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
 
@@ -65,12 +62,13 @@ def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog
 
 
 @pytest.mark.live
-@pytest.mark.parametrize("command", ["node", "serve"])
-def test_processes_notify_without_status_pages(command: str, systemd: socket.socket, bundle_path: Path, digits_model: Path) -> None:
-    options = ["--tier", "edge"] if command == "node" else [str(bundle_path), "--http", ""]
-    with contextlib.ExitStack() as stack:
-        process = stack.enter_context(subprocess.Popen([sys.executable, "-m", "drlctl", command, *options], env=ENVIRONMENT))
-        stack.callback(process.kill)
+def test_a_controller_notifies(systemd: socket.socket, running: DaemonProcess) -> None:
+    assert [systemd.recv(64), systemd.recv(64)] == [b"READY=1", b"WATCHDOG=1"]
+
+
+@pytest.mark.live
+def test_a_node_notifies_without_status_pages(running: DaemonProcess, systemd: socket.socket) -> None:
+    """The controller has started before there was a socket."""
+    with run_joined(running, "edge") as edge:
         assert [systemd.recv(64), systemd.recv(64)] == [b"READY=1", b"WATCHDOG=1"]
-        process.terminate()
-        assert process.wait(START_LIMIT_S) == 0
+        assert edge.stop(START_LIMIT_S) == 0

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -15,6 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import prepare_site
+from tests.drlctl.processes import daemon, run_joined
+
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="needs the extra otel")
 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
@@ -23,7 +24,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Breakdown, Outcome
 from drlctl.serving.traces import Traces, endpoint_of, steps_of
 from drlctl.system.client import Client
-from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S
+from tests.drlctl.processes import START_LIMIT_S
 
 Receiver = tuple[str, list[tuple[str, Any]]]
 """Its URL, and the spans that it got, each with `service/name`."""
@@ -105,18 +106,14 @@ def test_invalid_urls_are_refused(url: str) -> None:
 
 
 @pytest.mark.live
-def test_a_device_sends_its_last_trace_before_it_ends(receiver: Receiver, digits_model: Path) -> None:
+def test_a_device_sends_its_last_trace_before_it_ends(receiver: Receiver, digits_model: Path, tmp_path: Path) -> None:
     url, spans = receiver
-    command = [sys.executable, "-m", "drlctl", "node", "--tier", "device", "--traces", url]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as process:
-        try:
-            assert process.stdout is not None
-            with Client(json.loads(process.stdout.readline())["address"]) as client:
-                outcome = client.infer(Path(__file__).parents[3] / "examples" / "seven.png", deadline_s=START_LIMIT_S).outcome
-            process.terminate()
-            assert process.wait(START_LIMIT_S) == 0
-        finally:
-            process.kill()
+    prepare_site(tmp_path)
+    publish(tmp_path, [digits_model], settings=[f"site.traces_url={url}"])
+    with daemon(tmp_path) as controller, run_joined(controller, "device") as device:
+        with Client(device.ready["address"]) as client:
+            outcome = client.infer(Path(__file__).parents[3] / "examples" / "seven.png", deadline_s=START_LIMIT_S).outcome
+        assert device.stop(START_LIMIT_S) == 0
     compute = dict(spans)["drlctl-device/compute"]
     assert compute.end_time_unix_nano - compute.start_time_unix_nano == int(outcome.breakdown.compute_s[0] * 1e9)
     assert attribute(dict(spans)["drlctl-device/device"], "drlctl.model").string_value == "digits-cnn"

@@ -63,6 +63,7 @@ from drlctl.serving.controller.roster import Sender
 from drlctl.serving.controller.supervisor import Supervisor
 from drlctl.serving.device_policy import RunningPolicy
 from drlctl.serving.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.serving.site.description import parse_description
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
@@ -222,7 +223,8 @@ class World:
 
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
-    supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), max_drift=max_drift, recorder=recorder)
+    supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), recorder=recorder)
+    supervisor.loaded.scenario = parse_description(f"site.max_drift = {max_drift}")
     return supervisor, device_of(supervisor, b"first")
 
 

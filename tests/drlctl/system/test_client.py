@@ -12,7 +12,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.system.client import Client
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.system.test_up import up
+from tests.drlctl.processes import up
 
 pytestmark = pytest.mark.timed
 
@@ -70,19 +70,19 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
     for target in (("texts",), ("texts.onnx", "--input", "1x6,attention_mask=1x6")):
         split = json.loads(run_here("models", "split", *target, "--json", cwd=tmp_path).stdout)
         assert split["cuts"][0]["tensors"] == ["input_ids", "attention_mask"]
-    scenario, state = tmp_path / "own.toml", tmp_path / "running.json"
+    scenario = tmp_path / "own.toml"
     scenario.write_text(SCENARIO)
     trained = run_here("train", str(scenario), "--model", "texts", "--out", "trained", cwd=tmp_path)
     assert trained.stdout.endswith(f"next: drlctl up {scenario} --bundle trained/bundle\n"), trained.stderr
     assert (tmp_path / "profiles" / "texts.json").is_file()
-    with up(scenario, state, "--bundle", str(tmp_path / "trained" / "bundle"), "--max-drift", "inf"):  # a busy host is drift
-        asked = run_here("infer", "texts.npz", "--index", "2", "--output", "answer.npz", "--state", str(state), cwd=tmp_path)
+    with up(tmp_path, scenario, "--bundle", str(tmp_path / "trained" / "bundle"), "--set", "site.max_drift=1e9"):  # a busy host is drift
+        asked = run_here("infer", "texts.npz", "--index", "2", "--output", "answer.npz", cwd=tmp_path)
         assert "answer      sports  (confidence" in asked.stdout
         assert np.load(tmp_path / "answer.npz")["logits"].argmax() == 2
-        described = json.loads(run_here("infer", "texts.npz", "--state", str(state), "--json", cwd=tmp_path).stdout)
+        described = json.loads(run_here("infer", "texts.npz", "--json", cwd=tmp_path).stdout)
         assert described["answer"] == described["classes"][0]["name"] == "arts"
         assert described["tensors"][0]["shape"] == [1, 3]
-        with Client(state=state) as client:
+        with Client() as client:
             answer = client.infer({"input_ids": ids[1], "attention_mask": mask[1]})
             unmasked = client.infer({"input_ids": ids[1], "attention_mask": np.ones(6, np.int64)})
     assert (answer.answer, answer.outcome.status, answer.outcome.decided_by) == ("science", "ok", "policy")

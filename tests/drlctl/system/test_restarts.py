@@ -15,7 +15,7 @@ from drlctl.system.restarts import LONGEST_PAUSE_S, STEADY_S, Restarter
 class Unsteady:
     """A process that ends when the test says so."""
 
-    alive, pid, exit_reason = True, 1, "by signal 9"
+    name, alive, pid, exit_reason = "edge", True, 1, "by signal 9"
 
     def __init__(self) -> None:
         self.starts_at_s: list[float] = []
@@ -36,7 +36,7 @@ def unsteady() -> Unsteady:
 
 @pytest.fixture
 def restarts(unsteady: Unsteady) -> Restarter:
-    return Restarter("edge", lambda: cast(Process, unsteady), unsteady.restart, lambda: unsteady.now_s)
+    return Restarter(cast(Process, unsteady), lambda: unsteady.now_s)
 
 
 @pytest.mark.parametrize("fails", [False, True])

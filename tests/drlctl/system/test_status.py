@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +11,7 @@ from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, Status
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.status import Questions, Silent, SystemStatus, recent, status_of
 from drlctl.system.status_screen import print_status
-from tests.drlctl.processes import daemon
+from tests.drlctl.processes import DaemonProcess
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
 
 CONTROLLER = ControllerReport(
@@ -87,9 +86,9 @@ def test_recent_requests() -> None:
 
 
 @pytest.mark.live
-def test_a_controller_answers_and_a_missing_process_is_named(bundle_path: Path) -> None:
+def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProcess) -> None:
     """Within one time limit for all of them."""
-    with daemon(bundle_path) as running, Context() as context:
+    with Context(running.keys) as context:
         questions = Questions(context, {"controller": running.address, "edge": "tcp://127.0.0.1:9"})
         try:
             status = questions.ask()
@@ -97,7 +96,7 @@ def test_a_controller_answers_and_a_missing_process_is_named(bundle_path: Path) 
             questions.close()
     report = status.processes["controller"]
     assert isinstance(report, ControllerReport)
-    assert (report.pid, report.bundle, report.digest) == (running.process.pid, str(bundle_path), running.ready["digest"])
+    assert report.pid == running.process.pid
     assert status.problems == ("edge is DOWN: tcp://127.0.0.1:9 does not answer",)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import itertools
 import os
@@ -24,8 +25,10 @@ from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
 from drlctl.runtime.topology import TierConfig, Topology
-from drlctl.system.state import RunningState, start_s, write_state
-from tests.drlctl.processes import until
+from drlctl.serving.site.folder import occupy, site_dir
+from drlctl.serving.site.machine import NodeOptions
+from drlctl.workflows.site.founding import prepare_node, prepare_site
+from tests.drlctl.processes import until, use_home
 from tests.drlctl.system.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401  # `host` is a fixture
 from tests.runtime.node.test_process import serving
 
@@ -131,27 +134,24 @@ def test_failures_have_types_and_leave_the_client_usable(device: str) -> None:
         client.infer(INPUTS[0])
 
 
-def publish(address: str, path: Path) -> None:
-    pid = os.getpid()
-    write_state(RunningState(scenario="", model="net", pid=pid, started_at_s=start_s(pid), addresses={"device": address}), path)
+def stand_for_machine(address: str) -> contextlib.AbstractContextManager[None]:
+    prepare_site(site_dir())
+    prepare_node(site_dir(), "device", "device", NodeOptions(listen=address))
+    return occupy(site_dir() / "node", "it runs already")
 
 
 def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) -> None:
     """It was made before the system ran, and its request waits while no device runs."""
-    state = tmp_path / "running.json"
     old, new = add(), add((1, 2, 0))
-    with drlctl.Client(state=str(state)) as client, ThreadPoolExecutor(1) as thread:
+    with use_home(tmp_path), drlctl.Client() as client, ThreadPoolExecutor(1) as thread:
         with pytest.raises(drlctl.PeerLost, match="no system is running"):
             client.infer(INPUTS[0])
-        with serving(node("device", old)) as device:
-            publish(device.address, state)
+        with serving(node("device", old)) as device, stand_for_machine(device.address):
             first = client.infer(INPUTS[0], deadline_s=LIMIT_S)
-        state.unlink()
         with pytest.raises(drlctl.PeerLost):
             client.infer(INPUTS[0], deadline_s=0.05)
         waiting = thread.submit(client.infer, INPUTS[1], deadline_s=LIMIT_S)
-        with serving(node("device", new)) as device:
-            publish(device.address, state)
+        with serving(node("device", new)) as device, stand_for_machine(device.address):
             second = waiting.result()
     assert [(one.answer, one.version) for one in (first, second)] == [
         ("red", load_manifest(old).version),

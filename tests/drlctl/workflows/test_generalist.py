@@ -16,8 +16,8 @@ from drlctl.runtime.messages import Speed
 from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.serving.generalist import generalist_for, within_profile
-from drlctl.workflows.generalist import generalist_bundle
 from tests.conftest import built_model
+from tests.drlctl.bundles import generalist_bundle
 
 
 @pytest.fixture(scope="module")

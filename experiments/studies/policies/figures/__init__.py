@@ -96,7 +96,7 @@ def live_plots(data: PlotData) -> list[Plot]:
             "predicted",
             "Predicted latency",
             "A dot is an answered request. The cost model predicted its latency when the policy decided."
-            f" The band holds predictions within {BAND - 1:.0%}. Requests that a daemon decided have no prediction.",
+            f" The band holds predictions within {BAND - 1:.0%}. Requests that the device decided have no prediction.",
         ),
         plot(
             partial(against_measured, kind="simulated"),

@@ -24,12 +24,12 @@ from drlctl.runtime.messages import (
     StatusQuery,
     Tier,
 )
-from drlctl.serving.site.machine import Machine, NodeOptions, check_host, machine_name, own_key, save_machine
+from drlctl.serving.site.machine import Machine, NodeOptions, check_host, everywhere, machine_name, own_key, save_machine
 from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
 from drlctl.serving.site.registry import REMOVED, Registry
 from drlctl.serving.site.tokens import Token, decode_token, encode_token, to_sign
 from drlctl.workflows.site.founding import edge_address, new_token, prepare_node, prepare_site
-from drlctl.workflows.site.joined_node import everywhere, node_config, pages_of
+from drlctl.workflows.site.joined_node import node_config, pages_of
 
 TOKEN = Token("device", bytes(range(32)), ("10.0.0.1", "fd00::1"), 7003, bytes(32))
 
@@ -308,6 +308,6 @@ def test_the_first_machine_keeps_its_tier(site: Site) -> None:
 def test_a_host_without_a_default_route_listens_on_the_address_that_it_tells(
     monkeypatch: pytest.MonkeyPatch, host: str, listen: str
 ) -> None:
-    monkeypatch.setattr("drlctl.workflows.site.joined_node.has_only_ipv6", lambda: False)
-    monkeypatch.setattr("drlctl.workflows.site.joined_node.hosts_for_others", lambda: [host])
+    monkeypatch.setattr("drlctl.serving.site.machine.has_only_ipv6", lambda: False)
+    monkeypatch.setattr("drlctl.serving.site.machine.hosts_for_others", lambda: [host])
     assert everywhere(7000) == listen

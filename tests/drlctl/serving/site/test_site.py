@@ -31,7 +31,7 @@ def free_address() -> str:
 
 
 def environment(home: Path) -> dict[str, str]:
-    return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine"), "DRLCTL_RUNTIME": str(home)}
+    return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine")}
 
 
 @contextlib.contextmanager

@@ -19,8 +19,7 @@ from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
 from drlctl.system.client import Client
 from drlctl.workflows.jobs.beside_requests import with_times_of
-from tests.drlctl.processes import until
-from tests.drlctl.system.test_up import up
+from tests.drlctl.processes import until, up
 
 SCENARIO = """
 name = "loop"
@@ -58,8 +57,7 @@ def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:
 def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> None:
     """A release comes into use while all requests get answers, and plain PyTorch answers like the kept model with the kept weights."""
     (tmp_path / "loop.toml").write_text(SCENARIO)
-    state = tmp_path / "running.json"
-    with up(tmp_path / "loop.toml", state, "--out", str(tmp_path / "runs")) as running, Client(state=state) as client:
+    with up(tmp_path, tmp_path / "loop.toml", "--out", str(tmp_path / "runs")) as running, Client() as client:
         (run,) = (tmp_path / "runs").iterdir()
         first = ensure_model("digits-mlp")
         examples = load_sample(first, "validation").rows(slice(40))
@@ -71,6 +69,7 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
     assert np.mean([answer.answer == str(label) for answer, label in zip(answers, examples.labels, strict=True)]) > 0.6
     assert running.process.returncode == 0
     assert re.search(r"\d+ requests, 0 without an answer in time; wrong answers", errors), errors
+    assert re.search(r"\d+ rounds of 100.0 local steps, test loss", errors), errors
     network = compact_mlp()
     network.load_state_dict(load_file(run / "weights.safetensors"), strict=True)
     engine = Engine(run / "model")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -25,12 +24,10 @@ from drlctl.runtime.training.profile.convergence import PowerLaw
 from drlctl.runtime.training.profile.job_profile import job_digest
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
-from drlctl.system.cluster import PublishedSystem
-from drlctl.system.monitor import Watch
-from drlctl.system.state import RunningState, start_s
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles import job_profiling
 from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
+from tests.drlctl.processes import until
 
 pytestmark = pytest.mark.live
 
@@ -58,11 +55,6 @@ def nodes(running: RunningNodes) -> RunningNodes:
     for name in filter(running.has_ended, list(running.processes)):
         running.restart(name)
     return running
-
-
-def published(nodes: RunningNodes) -> RunningState:
-    """The state by which other commands find the nodes."""
-    return RunningState(scenario="calm", model="digits-cnn", pid=os.getpid(), started_at_s=start_s(os.getpid()), addresses=nodes.addresses)
 
 
 @pytest.mark.slow
@@ -94,17 +86,12 @@ def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> 
     assert profile_job_live(load_scenario("calm"), nodes, lambda: nullcontext(nodes), WAN, lambda text, share: None) is None
 
 
-def test_a_failed_job_is_reported_once(nodes: RunningNodes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """If a job fails, `up` prints the reason once and continues to serve."""
-    bad = msgspec.structs.replace(JOB, compressor="zip")
-    with LiveJob(bad, assign_roles(bad, nodes.upstreams, nodes.addresses)) as job:
-        watch = Watch(PublishedSystem(nodes, published(nodes), job), tmp_path / "running.json")
-        watch()
-        with pytest.raises(SystemFailure):
-            job.begin(0)
-        watch()
-        watch()
-    assert capsys.readouterr().err.count("unknown compressor 'zip'") == 1
+def test_a_job_that_fails_after_its_start_is_reported_once(nodes: RunningNodes, caplog: pytest.LogCaptureFixture) -> None:
+    with LiveJob(JOB, assign_roles(JOB, nodes.upstreams, nodes.addresses)) as job:
+        job.begin(0)
+        job.decide(10**6)
+        until(lambda: bool(job.failure), 60.0)
+    assert caplog.text.count("the training job beside the requests failed") == 1
 
 
 @pytest.mark.slow

@@ -17,5 +17,5 @@ def test_a_profile_from_a_table(run_here: RunHere, tmp_path: Path) -> None:
     done = run_here("profile", "--from", "net.csv", "--model", "phone", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "100.0     20.0         -    100.0%" in done.stdout
-    live = run_here("up", "calm", "--profile", "profiles/phone.json", cwd=tmp_path)
+    live = run_here("evaluate", "calm", "--profile", "profiles/phone.json", cwd=tmp_path)
     assert (live.returncode, "'phone' is only a table of measurements" in live.stderr) == (65, True)

@@ -14,8 +14,8 @@ from drlctl.runtime.keys.keyring import make_keys
 from drlctl.serving.controller.recorder import Recorder, read_by_device
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.folder import measured_dir
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.publishing import publish
+from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
 from tests.drlctl.workflows.profiles.test_as_measured import requests_at

@@ -22,8 +22,8 @@ from drlctl.runtime.models.building.evidence import bound_share
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
-from drlctl.workflows.generalist import generalist_bundle
 from drlctl.workflows.modelling.building import report
+from tests.drlctl.bundles import generalist_bundle
 from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
