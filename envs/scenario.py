@@ -13,6 +13,7 @@ import msgspec
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, setting_tables
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
@@ -25,7 +26,7 @@ SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
 class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Techniques that decisions can use besides cuts, exits and variants. For your own model, `[workload]` must allow the lossy ones."""
+    """Techniques that decisions can use besides cuts, exits and variants. For your own model, `[workload]` must allow lossy codecs."""
 
     codecs: tuple[str, ...] = ("identity",)
     """Codecs that a decision may choose for the tensors on the links. `identity` must be among them."""
@@ -33,7 +34,8 @@ class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Formats in which the device may encode a picture before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
     halves both sides. They have no effect on models whose input is no picture."""
     early_exit: bool = False
-    """Whether a request may leave the network at the first exit that is confident enough."""
+    """Whether a request may leave the network at the first exit that is confident enough.
+    That may change answers, within `workload.max_changed_answers` if you set it."""
 
     def __post_init__(self) -> None:
         if "identity" not in self.codecs or len(set(self.codecs)) != len(self.codecs):
@@ -183,6 +185,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 f"{work} needs the usual machines of the tiers, but scenario {self.name!r} names {names};"
                 " use one without [topology.devices] and [topology.edges]"
             )
+
+    @property
+    def allowance(self) -> Allowance:
+        """The losses that the owner allows."""
+        return Allowance(self.workload.max_changed_answers, self.workload.allow_lossy, self.techniques.early_exit)
 
     @property
     def num_devices(self) -> int:

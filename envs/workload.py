@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.envs.arrivals import replayed_arrivals
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
-from drlctl.runtime.artifacts.losses import EXITS, Allowance, name_codec
+from drlctl.runtime.artifacts.losses import EXITS, name_codec
 from drlctl.runtime.config import FilePath, check_ranges
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
@@ -42,7 +42,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Time limit of every request, from its arrival."""
     max_similarity: Fraction = 1.0
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
-    on the device, 1 is no limit. Cuts that `drlctl profile --privacy` has not measured exceed every limit."""
+    on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
     max_changed_answers: Fraction | None = None
     """Share of the answers of each class that may differ from those of the untouched model. A variant, exit or codec is used only if
     `drlctl models show` has evidence that it keeps this limit; 1 allows all. Default: 0, but 1 for the models that come with drlctl."""
@@ -60,11 +60,6 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         for name in self.allow_lossy:
             is_known = known.issuperset(name.split("+")) or is_for_pictures(name)
             require(is_known, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
-
-    @property
-    def allowance(self) -> Allowance:
-        """The losses that the owner allows."""
-        return Allowance(self.max_changed_answers, self.allow_lossy)
 
 
 class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

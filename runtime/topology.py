@@ -221,7 +221,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     decision_budget_s: Positive = 0.02
     """Time that a device waits for the decision of a class, an agent or an episode's client before it uses the fallback."""
     compute_power: ComputePower = ComputePower()
-    """Power of the device's processor. Default: a Raspberry Pi 4."""
+    """Power of the device's processor. Default: what the energy counters of a site's device measure, else a Raspberry Pi 4."""
     radio_power: RadioPower = RadioPower()
     """Power of the device's radio. Default: an LTE uplink."""
     radio: RadioName | msgspec.UnsetType = msgspec.UNSET

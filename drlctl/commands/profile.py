@@ -58,7 +58,6 @@ def command(
 
 def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
-    from drlctl.runtime.energy.rapl import energy_difference
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.system.profiles import profile_path
     from drlctl.workflows.profiles.job_profiling import job_lines
@@ -90,10 +89,6 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
         f"device energy of these requests (modelled): {residuals.modelled_joules:.2f} J live,"
         f" {residuals.simulated_joules:.2f} J in the simulator"
     )
-    if residuals.host_energy is not None:
-        print_text(energy_difference(residuals.modelled_joules, residuals.host_energy))
-    if residuals.gpu_energy is not None and residuals.gpu_energy.joules is not None:
-        print_text(f"GPU energy: {residuals.gpu_energy}")
     _print_variants(profile, wide)
     if attacked is not None:
         print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.rows(), wide=wide)

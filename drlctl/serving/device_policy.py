@@ -22,6 +22,7 @@ from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
@@ -111,10 +112,15 @@ class PolicyLoader:
         self._config = config
         self._running = WeakValueDictionary[object, RunningPolicy]()
 
-    def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> RunningPolicy:
+    def load(
+        self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float, measured_power: ComputePower | None = None
+    ) -> RunningPolicy:
         """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
         key = (chooser, *files, manifest.version, max_drift)
-        running = self._running.get(key) or self._start(open_policy(chooser, files), manifest, max_drift)
+        policy = open_policy(chooser, files)
+        if measured_power is not None:
+            policy = policy.change_costs(compute_power=measured_power)
+        running = self._running.get(key) or self._start(policy, manifest, max_drift)
         self._running[key] = running
         return running
 

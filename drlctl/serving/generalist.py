@@ -84,30 +84,24 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
     tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
     fresh = general.bundle.manifest
     learned = {name: getattr(trained.cost_model, name) for name in LEARNED_FIELDS}
-    cost_model = _set_prices(replace(fresh.cost_model, **learned), scenario)
-    manifest = replace(trained, cost_model=cost_model, catalogue_digest=fresh.catalogue_digest, scores={})
-    return general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays))
+    manifest = replace(trained, cost_model=replace(fresh.cost_model, **learned), catalogue_digest=fresh.catalogue_digest, scores={})
+    return follow_prices(general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)), scenario, tell)
 
 
 def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
     """A policy with the scenario's weights, powers and factors.  `tell` gets a line if it had others."""
-    own = policy.bundle.manifest.cost_model
-    priced = _set_prices(own, scenario)
-    if priced == own:
-        return policy
-    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's description")
-    return ModelPolicy(policy.bundle.fitted(priced), policy.chooser, policy.all_decisions and _set_prices(policy.cost_model, scenario))
-
-
-def _set_prices(cost_model: CostModel, scenario: Scenario) -> CostModel:
-    return replace(
-        cost_model,
+    own = policy.cost_model
+    priced = policy.change_costs(
         objective=scenario.objective,
         compute_power=scenario.topology.compute_power,
         radio_power=scenario.topology.radio_power,
-        queue_factors=scenario.queue_factors or cost_model.queue_factors,
-        fleet_factors=scenario.fleet_factors or cost_model.fleet_factors,
+        queue_factors=scenario.queue_factors or own.queue_factors,
+        fleet_factors=scenario.fleet_factors or own.fleet_factors,
     )
+    if priced.cost_model == own:
+        return policy
+    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's description")
+    return priced
 
 
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
@@ -118,6 +112,14 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     for name in scenario.workload.allow_lossy:
         if not any(name in find_techniques(profile, decision) for decision in useful):
             log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
+    techniques = scenario.techniques
+    named = set(techniques.codecs)
+    if techniques.picture_codecs != NO_TECHNIQUES.picture_codecs:
+        named.update(techniques.picture_codecs)
+    if unused := named - {decision.codec for decision in useful}:
+        log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)
+    if techniques.early_exit and not any(decision.early_exit for decision in useful):
+        log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits within the allowed losses", profile.model)
     return every.restrict(useful) if useful else every
 
 

@@ -40,6 +40,12 @@ class ModelPolicy(NamedTuple):
             return digest
         return hashlib.sha256(f"{digest} {self.chooser}".encode()).hexdigest()
 
+    def change_costs(self, **fields: object) -> ModelPolicy:
+        """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
+        replace = msgspec.structs.replace
+        bundle = self.bundle.fitted(replace(self.bundle.manifest.cost_model, **fields))
+        return ModelPolicy(bundle, self.chooser, self.all_decisions and replace(self.all_decisions, **fields))
+
 
 def pack_policy(policy: ModelPolicy) -> tuple[str, list[bytes]]:
     """The digest of a policy, and the contents of its files."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec.structs import asdict, replace
 
@@ -13,7 +15,8 @@ from drlctl.agents.own_policies import find_factory
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
-from drlctl.runtime.errors import InvalidConfig, InvalidRelease, unknown_name
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidRelease, unknown_name
+from drlctl.runtime.topology import Topology
 from drlctl.serving.choosers import Chooser, name_chooser
 from drlctl.serving.generalist import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.serving.model_policy import ModelPolicy
@@ -40,11 +43,12 @@ POLICY_KEYS = (
     "topology.compute_power*",
     "topology.radio*",
     "topology.telemetry_period_s",
-    "topology.*.down_rate*",
+    "topology.uplink*",
+    "topology.wan*",
 )
 """Patterns of the keys from which policies are made."""
-BINDING_KEYS = ("objective.*", "workload.*", "techniques.*", "topology.*", "site.*", "fit.*")
-"""Patterns of the keys that have no trial.  They say what the owner demands, whatever it costs, or hold for all requests of a node."""
+TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
+"""Patterns of the keys that a trial can judge.  All others are the owner's demands, whatever they cost."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
 
 
@@ -75,13 +79,15 @@ def publish(
         base = _find_base(folder, tell, may_replace=move is None)
         before = read_description(site)
         text = change_description(before, description, settings)
-        way = _choose_way(folder, text, way, has_more=bool(model_dirs or policies or choosers))
+        way = _choose_way(folder, list_changes(before, text), way, has_more=bool(model_dirs or policies or choosers))
         if description is None:
             text = _adopt_training(text, policies)
         models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
         if before and description is not None:
             _check_models(description, [one.model for one in models])
+        models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
         draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
+        _check_speeds(parse_description(text).topology, folder.manifest(models[0]).full_reference_s)
         chosen = _choose_policies(folder, base, draft, policies, choosers or {}, tell)
         release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
         if before:
@@ -132,16 +138,22 @@ def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replac
     return folder.read(present).release
 
 
-def _choose_way(folder: ReleaseFolder, description: str, way: Way, *, has_more: bool) -> Way:
-    """No trial may withdraw a binding key.  `has_more`: whether the release also has models or policies that should have a trial."""
+def _choose_way(folder: ReleaseFolder, changes: dict[str, str], way: Way, *, has_more: bool) -> Way:
+    """A trial that fails must take neither a demand with it, nor an earlier order that is not yet carried out.
+
+    `has_more`: whether the release has models or policies, which should have their trial.
+    """
     in_use = folder.state().view.present
     if way != "trial" or not in_use:
         return way
-    keys = select_keys(list_changes(folder.read(in_use).release.description, description), BINDING_KEYS)
-    if not keys:
+    coming, coming_way = folder.coming()
+    untried = sorted(changes.keys() - select_keys(changes, TRIED_KEYS))
+    if coming not in (0, in_use) and coming_way != "trial":
+        untried.append(f"release {coming}")
+    if not untried:
         return way
     if has_more:
-        raise InvalidRelease(f"a change of {keys[0]} has no trial; release the rest when that change is in use, or give --no-trial")
+        raise InvalidRelease(f"{untried[0]} has no trial; release the rest when that is in use, or give --no-trial")
     return "direct"
 
 
@@ -173,6 +185,43 @@ def _check_models(description: Scenario, models: Sequence[str]) -> None:
         )
 
 
+def _check_speeds(topology: Topology, full_model_s: float) -> None:
+    """A node that should be faster than its host would not start, and so could not follow a rollback either."""
+    for usual, groups in ((topology.device, topology.devices), (topology.edge, topology.edges)):
+        for name, group in groups.items():
+            if usual.slowdown_for(full_model_s) * group.time_factor < 1:
+                raise InvalidConfig(f"{name} cannot be emulated as faster than its host; raise its time_factor, got {group.time_factor}")
+
+
+def _ensure_privacy(
+    folder: ReleaseFolder, model: ReleasedModel, base: Release, scenario: Scenario, tell: Callable[[str], None]
+) -> ReleasedModel:
+    """The model with measurements of what its cuts reveal, if the site's limit needs them or its last version had them.
+
+    Other weights reveal other things, so a version never takes the measurements of another.
+    """
+
+    def is_measured(one: ReleasedModel) -> bool:
+        return any(info.reconstruction_ssim for info in folder.manifest(one).variants.values())
+
+    measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
+    if model.version in measured:
+        return measured[model.version]
+    if not measured and scenario.workload.max_similarity in (0, 1):
+        return model
+    with TemporaryDirectory(prefix="drlctl-") as name:
+        try:
+            from drlctl.workflows.profiles.privacy import attack_model
+
+            tell(f"measuring what the cuts of {model.model} reveal of a picture, which may take minutes")
+            copy = shutil.copytree(folder.model_dir(model), Path(name) / "model")
+            attack_model(copy, lambda *_: None).store(copy)
+        except DrlctlError as exc:
+            tell(f"under a privacy limit, {model.model} stays on the devices, because its cuts cannot be measured: {exc}")
+            return model
+        return folder.add_model(copy)
+
+
 def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:
     """A move ends an earlier move of either edge."""
     if move is None:
@@ -198,9 +247,11 @@ def _choose_policies(
     for model in draft.models:
         name = model.model
         manifest = folder.manifest(model)
-        scenario.workload.allowance.check(manifest)
+        scenario.allowance.check(manifest)
         if name in given:
             policy = follow_prices(given[name], scenario, tell)
+            if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
+                tell(f"the policy for {name} has lossy choices that the site's description does not allow, so devices leave them out")
         elif name in choosers or name not in base.policies:
             policy = make_general_policy(measure_reference(folder.model_dir(model), scenario), scenario, choosers.get(name, ""))
         else:

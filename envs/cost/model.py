@@ -318,7 +318,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 def allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
     """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
-    allowance = scenario.workload.allowance
+    allowance = scenario.allowance
     allowance.check(profile)
     valid = tuple(each for each in valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity

@@ -414,7 +414,7 @@ def launch_live(
         entry=entry,
         cost_model=cost_model,
         max_similarity=scenario.workload.max_similarity,
-        allowance=scenario.workload.allowance,
+        allowance=scenario.allowance,
         num_devices=scenario.num_devices,
         training=job_access(scenario),
     )

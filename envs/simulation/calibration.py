@@ -21,7 +21,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
 from drlctl.envs.workload import BackgroundConfig
-from drlctl.runtime.energy.meter import HostEnergy
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.steal import LONG_S, StealMeter, is_disturbed
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome
@@ -54,10 +53,6 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
     """Device energy of the live requests, from the energy model."""
     simulated_joules: float = 0.0
     """Device energy of the same requests in the calibrated simulator."""
-    host_energy: HostEnergy | None = None
-    """Measured energy of the host during the live requests, if a meter is available."""
-    gpu_energy: HostEnergy | None = None
-    """The same for its NVIDIA GPUs."""
     host_steal: float | None = None
     """Steal time during the live requests, as a share of processor time; None if the system does not report it."""
 

@@ -67,6 +67,8 @@ class Allowance(msgspec.Struct, frozen=True):
 
     share: Fraction | None = None
     techniques: tuple[str, ...] = ()
+    confident_exits: bool = False
+    """Whether the owner has turned on `techniques.early_exit`.  Without a share, that allows confident requests to leave early."""
 
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
         """Whether a policy, a fallback or a hedge may take the decision.
@@ -74,10 +76,12 @@ class Allowance(msgspec.Struct, frozen=True):
         An owner who combines models into a task has thereby named its exits, which are the smaller models.
         """
         evidence = model.evidence
-        if self.share == 1 or (evidence is None and self == DEFAULT_ALLOWANCE):
+        if self.share == 1 or (evidence is None and self.share is None and not self.techniques):
             return True
         used = find_techniques(model, decision)
-        if all(name in self.techniques or (name == EXITS and model.models) for name in used):
+        leaves_if_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
+        may_exit = model.models or (leaves_if_confident and self.confident_exits and self.share is None)
+        if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
             return True
         found = (evidence or {}).get(name_choice(used))
         return found is not None and found.bound <= (self.share or 0)

@@ -1,72 +1,96 @@
-"""Measured energy: the sum of a host's energy counters over a time interval."""
+"""The power of a host, from the energy counters of its processor packages (RAPL) and NVIDIA GPUs (NVML).
+
+A counter covers a whole package or GPU, with all processes.  Virtual machines and most ARM boards have no RAPL counters, and since
+Linux 5.10 only root may read them by default (CVE-2020-8694).  GPUs need the extra `nvidia`, and the Volta generation or a later one.
+
+Sources: Linux kernel documentation, "Power Capping Framework"; NVML API reference, nvmlDeviceGetTotalEnergyConsumption.
+"""
 
 from __future__ import annotations
 
+import logging
 import math
+import statistics
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
+from drlctl.runtime.energy.model import ComputePower
+
+log = logging.getLogger(__name__)
+
+POWERCAP = Path("/sys/class/powercap")
+PHASE_S = 0.3
+"""Length of an idle or a busy phase.  NVML updates its counters about every 0.1 s."""
+NUM_PHASES = 3
+"""Phases of each kind.  Their median ignores one in which another process was busy."""
+LEAST_RISE = 1.05
+"""A smaller ratio of busy to idle power counts as noise."""
 
 
 class EnergyCounter(NamedTuple):
     """The energy counter of a processor package or a GPU."""
 
-    name: str
-    read_joules: Callable[[], float]
-    """Raises OSError if the counter cannot be read, ValueError if it is not a number."""
-    range_joules: float = math.inf
-    """Energy after which the counter wraps around."""
+    read: Callable[[], int]
+    unit_joules: float
+    wraps_at: float = math.inf
 
 
-class HostEnergy(msgspec.Struct, frozen=True, kw_only=True):
-    """Measured energy of the host's processors or GPUs in a time interval."""
+def measure_power(compute: Callable[[], object]) -> ComputePower | None:
+    """The host's power while it idles, and while it repeats `compute`.  That takes about two seconds.
 
-    joules: float | None
-    """None if it was not measured."""
-    duration_s: float
-    note: str
-    """Scope of the measurement, or why there is none."""
-
-    def __str__(self) -> str:
-        return self.note if self.joules is None else f"{self.joules:.2f} J in {self.duration_s:.1f} s, {self.note}"
-
-
-class EnergyMeter:
-    """Measures energy from its creation on.
-
-    `find` returns the counters, or raises OSError with the reason why there are none.
-    `scope` is the end of the note "measured by ..."; {names} stands for the names of the counters.
+    None if it has no readable counter, or if computing takes no more power than idling, as with a GPU that the model does not use.
     """
+    counters = _find_counters()
+    if not counters:
+        return None
+    idle = partial(time.sleep, PHASE_S)
+    try:
+        phases = [(_measure_watts(counters, idle), _measure_watts(counters, compute)) for _ in range(NUM_PHASES)]
+    except Exception as exc:  # noqa: BLE001  # a driver may fail with any error, and so may a model on random inputs
+        log.warning("the power is not measured: %s", exc)
+        return None
+    idle_watts, busy_watts = map(statistics.median, zip(*phases, strict=True))
+    if busy_watts <= LEAST_RISE * idle_watts:
+        return None
+    return ComputePower(busy_watts=busy_watts, idle_watts=idle_watts)
 
-    def __init__(self, find: Callable[[], Sequence[EnergyCounter]], scope: str) -> None:
-        self._scope = scope
-        self._total_joules = 0.0
-        self._unavailable = ""
+
+def _measure_watts(counters: Sequence[EnergyCounter], work: Callable[[], object]) -> float:
+    before = [counter.read() for counter in counters]
+    began_at_s = time.perf_counter()
+    while (took_s := time.perf_counter() - began_at_s) < PHASE_S:
+        work()
+    return sum((one.read() - first) % one.wraps_at * one.unit_joules for one, first in zip(counters, before, strict=True)) / took_s
+
+
+def _find_counters() -> list[EnergyCounter]:
+    counters = []
+    for find in (_find_packages, _find_gpus):
         try:
-            self._counters = find()
-            self._last_joules = [counter.read_joules() for counter in self._counters]
-        except (OSError, ValueError) as exc:
-            self._unavailable = f"only root may read {exc.filename}" if isinstance(exc, PermissionError) else str(exc)
-        self._started_s = time.perf_counter()
+            for counter in find():
+                counter.read()
+                counters.append(counter)
+        except Exception as exc:  # noqa: BLE001  # no permission, no extra, or any error of NVIDIA's driver
+            log.debug("an energy counter cannot be read: %s", exc)
+    return counters
 
-    def read(self) -> HostEnergy:
-        """The energy so far. Call at least once per wrap, with RAPL typically 262 kJ, or 44 minutes at 100 W."""
-        if not self._unavailable:
-            self._update()
-        duration_s = time.perf_counter() - self._started_s
-        if self._unavailable:
-            return HostEnergy(joules=None, duration_s=duration_s, note=f"not measured: {self._unavailable}")
-        note = "measured by " + self._scope.format(names=", ".join(counter.name for counter in self._counters))
-        return HostEnergy(joules=self._total_joules, duration_s=duration_s, note=note)
 
-    def _update(self) -> None:
-        try:
-            now_joules = [counter.read_joules() for counter in self._counters]
-        except (OSError, ValueError) as exc:
-            self._unavailable = f"cannot read a counter: {exc}"
-            return
-        for counter, before, now in zip(self._counters, self._last_joules, now_joules, strict=True):
-            self._total_joules += now - before if now >= before else now - before + counter.range_joules
-        self._last_joules = now_joules
+def _find_packages() -> list[EnergyCounter]:
+    """Their parts (cores, memory) and the whole platform are left out, because they would count twice.  AMD has the same names."""
+    zones = [file.parent for file in POWERCAP.glob("intel-rapl:*/name") if file.read_bytes().startswith(b"package")]
+    return [EnergyCounter(partial(_read_number, zone / "energy_uj"), 1e-6, _read_number(zone / "max_energy_range_uj")) for zone in zones]
+
+
+def _find_gpus() -> list[EnergyCounter]:
+    import pynvml
+
+    pynvml.nvmlInit()
+    handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
+    return [EnergyCounter(partial(pynvml.nvmlDeviceGetTotalEnergyConsumption, handle), 1e-3) for handle in handles]
+
+
+def _read_number(path: Path) -> int:
+    return int(path.read_bytes())

@@ -53,6 +53,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     traces_url: str = ""
     max_traces_per_s: int = 1
     """These two are those of a scenario's [site]."""
+    measures_power: bool = False
+    """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
     deadline_s: NotNegative = 0.0
     """Device only: the deadline of requests that name none; 0 leaves it to the clients."""
     max_similarity: Fraction = 1.0

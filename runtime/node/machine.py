@@ -149,6 +149,8 @@ class NodeMachine:
             self.models.hold(hosted)
             self.cache.add(hosted)
             self.identity.fixed_fractions[hosted.key] = copied.fixed_fractions
+        elif manifest.variants[manifest.full_variant].reconstruction_ssim:
+            hosted.manifest = manifest  # measurements of privacy do not change the version
         return hosted
 
     def _drop_unused(self, at_s: float) -> list[Instruction]:

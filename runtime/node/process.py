@@ -98,6 +98,10 @@ class NodeLoop:
             self._engines = provision.engines
             self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake, configurator)))
             equipment = equipment_of(config, provision, fallback, self._releases.first())
+            if self._releases.power is not None:
+                config = msgspec.structs.replace(
+                    config, topology=msgspec.structs.replace(config.topology, compute_power=self._releases.power)
+                )
             self.machine = build_machine(config, equipment)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))

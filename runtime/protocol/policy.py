@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
 
 
@@ -58,5 +59,7 @@ class DevicePolicy(Protocol):
 class PolicyStore(Protocol):
     """Verifies a device's policies. That is slow, so another thread does it."""
 
-    def load(self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float) -> DevicePolicy:
+    def load(
+        self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float, measured_power: ComputePower | None
+    ) -> DevicePolicy:
         """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model."""

@@ -16,8 +16,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.energy.nvml import nvml_meter
-from drlctl.runtime.energy.rapl import rapl_meter
 from drlctl.runtime.host.keep_awake import kept_awake
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import ensure_model, ensure_models
@@ -104,10 +102,7 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
     examples = load_sample(model_dir, "test")
     light = calibration_scenario(scenario, measured)
     with LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live:
-        host = rapl_meter()
-        gpus = nvml_meter()
         profile, residuals = calibrate(measured, scenario, live)
-        residuals = replace(residuals, host_energy=host.read(), gpu_energy=gpus.read())
     unemulated = replace(scenario, topology=Topology())
     job = profile_job_live(scenario, nodes, lambda: started_nodes(unemulated), profile.wan, progress)
     # Other scenarios convert the times to their own speeds (envs/pairing.py), so the profile names none.

@@ -78,12 +78,13 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         config,
         other_edges=tuple(address for address in options.servers or () if address in known),
         edges_in_keyring=reaches_all,
+        measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
         max_traces_per_s=scenario.site.max_traces_per_s,
         deadline_s=workload.deadline_s,
         max_similarity=workload.max_similarity,
-        allowance=scenario.workload.allowance,
+        allowance=scenario.allowance,
     )
 
 

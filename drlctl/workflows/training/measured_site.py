@@ -69,7 +69,7 @@ def measured_site(site: Path, requests: Sequence[Recorded]) -> MeasuredSite:
     manifest, bundle = _in_use(site)
     scenario = read_site_scenario(site)
     reference = _build_reference(manifest, scenario)
-    pair = as_measured(reference, bundle.manifest, requests, scenario.workload.allowance)
+    pair = as_measured(reference, bundle.manifest, requests, scenario.allowance)
     return MeasuredSite(pair, bundle, reference, requests, _folder_of(manifest) is not None)
 
 

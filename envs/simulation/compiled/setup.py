@@ -46,7 +46,7 @@ class Setup:
         """The names of the lower and the upper node of each hop."""
         self.job = training_job(scenario, profile)
         manifest = tier_manifests(profile, split)["device"]
-        self.backups = backup_decisions(manifest, scenario.workload.allowance)
+        self.backups = backup_decisions(manifest, scenario.allowance)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
         runnable = self.backups if self.backups_s.max() < np.inf else ()
         direct = _without_edge(cost_model.decisions, profile) if topology.has_direct_route else ()

@@ -60,7 +60,7 @@ class SimulationConstants:
             tier="device",
             topology=self.topology,
             max_similarity=scenario.workload.max_similarity,
-            allowance=scenario.workload.allowance,
+            allowance=scenario.allowance,
         )
         self.configs = node_configs(device, self.topology.num_devices)
 

@@ -10,17 +10,23 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from typing import Protocol
 
 import msgspec
+import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.energy.meter import measure_power
+from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
@@ -85,6 +91,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._store = provision.store
         self._policies = policies
         self._configurator = configurator
+        self.power: ComputePower | None = None
+        """As the device has measured it with its first model."""
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
@@ -199,8 +207,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         manifests = [self._manifest(model, session) for model in models]
         hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
         self._store.hold("loaded", hashes)
-        policies = self._load_policies(release, manifests, ref.max_drift, session)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
+        if self._config.measures_power and not self._hashes:
+            self._measure_power(prepared[0][1])
+        policies = self._load_policies(release, manifests, ref.max_drift, session)
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
@@ -214,6 +224,14 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             at_s=0.0,
         )
 
+    def _measure_power(self, engine: Engine) -> None:
+        manifest = engine.manifest
+        variant = manifest.full_variant
+        inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
+        self.power = measure_power(partial(engine.run, variant, *manifest.largest_segment("device"), inputs))
+        if self.power is not None:
+            log_state("the device has measured its power", msgspec.structs.asdict(self.power))
+
     def _load_policies(
         self, release: Release, manifests: Sequence[Manifest], max_drift: float, session: Session | None
     ) -> dict[str, DevicePolicy]:
@@ -221,7 +239,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         for manifest in manifests:
             if self._policies is not None and (released := release.policies.get(manifest.model)) is not None:
                 files = [fetch_small(session, file, self._store) for file in released.files]
-                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift)
+                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, self.power)
         return policies
 
     def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:

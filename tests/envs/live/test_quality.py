@@ -49,7 +49,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
         scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0, max_changed_answers=1
     )
     scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
-    with launch_nodes(scenario.topology, directory, allowance=workload.allowance) as nodes:
+    with launch_nodes(scenario.topology, directory, allowance=scenario.allowance) as nodes:
         profile = reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))
