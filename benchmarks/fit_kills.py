@@ -15,18 +15,17 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.runtime.messages import Architecture, DataSpec, FitJob, FitReport, NetworkSpec, RoundRecord, TauSpec
+from drlctl.runtime.messages import Architecture, DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
+from drlctl.workflows.jobs.fit_checks import resolve_job
 
 MODEL = "digits-cnn"
-JOB = FitJob(
-    network=NetworkSpec(arguments={"pool": 2}), data=DataSpec(num_clients=4), rounds=40, tau=TauSpec(tau=10), round_deadline_s=20.0
-)
+JOB = FitJob(data=DataSpec(num_clients=4), rounds=40, tau=TauSpec(tau=10), round_deadline_s=20.0)
 KILLS = {8: "device-1", 16: "edge", 24: "cloud"}
 """Round after which a node is killed -> the node."""
 ARCHITECTURES: tuple[Architecture, ...] = ("federated", "hierarchical")
@@ -47,7 +46,8 @@ def run_job(nodes: RunningNodes, job: FitJob, kills: dict[int, str]) -> tuple[li
 
     began_s = time.perf_counter()
     job = msgspec.structs.replace(job, folder=job.name)
-    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses)) as session:
+    job, start = resolve_job(job)
+    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), start=start) as session:
         session.start(timeout_s=TIMEOUT_S)
         report = session.run(on_record, timeout_s=TIMEOUT_S)
         session.stop()

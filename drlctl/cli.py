@@ -129,7 +129,7 @@ def options(
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Network (package.module:factory), file or folder that scenario files may use although it neither comes with drlctl nor is"
+            help="File or folder that scenario files may use although it is not"
             " in their folder; may be repeated [default: those in $DRLCTL_ALLOW].",
         ),
     ] = None,

@@ -19,7 +19,7 @@ from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
-from drlctl.runtime.training.access import allowed_names, check_files, check_networks
+from drlctl.runtime.training.access import allowed_names, check_files
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
@@ -283,10 +283,10 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
     With `extends = "congested"`, a file needs only the keys that differ from this shipped scenario.  `settings` then change further keys,
     as in `with_settings`.
 
-    A file may come from somebody else.  So it can use only networks that come with drlctl, files in its own folder, and what `allow` or
-    the environment variable DRLCTL_ALLOW names: networks as `package.module:factory`, files and folders.
+    A file may come from somebody else.  So it can use only files in its own folder, and those that `allow` or
+    the environment variable DRLCTL_ALLOW names.
 
-    Raises InvalidConfig with the wrong key and the allowed values, NotAllowed for other networks and files.
+    Raises InvalidConfig with the wrong key and the allowed values, NotAllowed for other files.
     """
     text = str(name_or_path)
     if text in shipped_scenarios():
@@ -296,7 +296,6 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
         raise InvalidConfig(f"{unknown_name('scenario', text, shipped_scenarios())}; or give the path of a .toml file")
     allowed = allowed_names(allow)
     scenario = read_scenario(path)
-    check_networks([scenario.fit], allowed, str(path))
     check_files(scenario, allowed, path)
     return with_settings(scenario, settings)
 
@@ -304,7 +303,7 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
 def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
     """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.  The last change of a key counts.
 
-    Settings come from the user, so they may name any network and any file.  Paths are relative to the current folder.
+    Settings come from the user, so they may name any file.  Paths are relative to the current folder.
     Raises InvalidConfig with the wrong key and the allowed values.
     """
     if not settings:

@@ -27,7 +27,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 FilePath = Annotated[str, msgspec.Meta(extra={"file": "path"})]
 """Type of a field with the path of a file or folder."""
 NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
-"""Type of a field with a path, possibly with a prefix (`sensors:PATH`), or with a name that a node resolves."""
+"""Type of a field with a path, or with a name that a node resolves."""
 
 
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
@@ -45,6 +45,8 @@ def _without_retired(data: dict[str, Any]) -> dict[str, Any]:
 
 def _is_retired(key: str, value: object) -> bool:
     """Whether earlier versions wrote this into the scenario of every run, for a feature that was off and is gone."""
+    if key in ("transfer", "subjects", "root_fraction"):
+        return not value
     if key == "neighbour" and isinstance(value, dict):
         return value.get("emulated") is False
     return key in ("difficulty", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
@@ -147,9 +149,8 @@ def _are_structs(value: object) -> bool:
 
 def locate_named(name_or_path: str, folder: Path) -> str:
     """The absolute path if the file or folder exists; else the argument, which is a name."""
-    kind, colon, path = name_or_path.rpartition(":")
-    located = folder.absolute() / path
-    return f"{kind}{colon}{located}" if located.exists() else name_or_path
+    located = folder.absolute() / name_or_path
+    return str(located) if located.exists() else name_or_path
 
 
 def _finite(text: str) -> float:

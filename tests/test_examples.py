@@ -10,9 +10,13 @@ import sys
 import tempfile
 from pathlib import Path
 
+import numpy as np
 import pytest
+from PIL import Image
 
+from drlctl.runtime.models.datasets.arrays import read_arrays
 from tests.drlctl.processes import up
+from tests.runtime.models.datasets.writers import write_cifar, write_idx
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +46,20 @@ def test_the_loop_of_the_readme(capsys: pytest.CaptureFixture[str]) -> None:
     code = (ROOT / "README.md").read_text(encoding="utf-8").partition("```python\n")[2].partition("```")[0]
     exec(code, {})
     assert capsys.readouterr().out.startswith("cost of the episode: ")
+
+
+def test_convert_data(tmp_path: Path) -> None:
+    images = np.random.default_rng(0).integers(0, 256, (2, 3, 32, 32), np.uint8)
+    write_idx(tmp_path, "t10k", images[:, 0], np.array([3, 7]), packed=True)
+    write_cifar(tmp_path / "data_batch_1.bin", images, [3, 7])
+    (tmp_path / "s01").mkdir()
+    (tmp_path / "s01/s01_01_sp.csv").write_text("header\n" + 300 * "1,2,3,4,5,6,0,TURNING\n")
+    for kind in ("idx", "cifar", "sensors"):
+        run_example("convert_data", kind, str(tmp_path), str(tmp_path / "out"))
+    for part, expected in (("test", images[1, 0]), ("train", images[1].transpose(1, 2, 0))):
+        with Image.open(next((tmp_path / "out" / part / "7").iterdir())) as picture:
+            np.testing.assert_array_equal(picture, expected)
+    np.testing.assert_array_equal(read_arrays(tmp_path / "out/s01.npz").labels, [3, 3])
 
 
 def test_gym_loop() -> None:

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import FitJob, NetworkSpec, TransferSpec
+from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.training.access import TrainingAccess
 from tests.agents.bundles import make_bundle
@@ -54,7 +54,7 @@ def build_networks(job: FitJob) -> None:
             find_factory(spec.factory)
 
 
-JOB = FitJob(name="j", folder="state", transfer=TransferSpec(checkpoint="base", network=NetworkSpec()))
+JOB = FitJob(name="j", folder="state")
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -53,11 +53,12 @@ def command(
     model: Annotated[
         str,
         typer.Option(
-            help="PyTorch model to train, as `drlctl models list` names it [default: the scenario's network].",
+            help="PyTorch model to train, as `drlctl models list` names it [default: the site's or the scenario's].",
             autocompletion=complete_model,
         ),
     ] = "",
-    head: Annotated[bool, typer.Option("--head", help="Train only the layer of --model that computes the logits.")] = False,
+    head: Annotated[bool, typer.Option("--head", help="Train only the layer that computes the logits.")] = False,
+    freeze: Annotated[int | None, typer.Option(min=1, help="Keep the weights of so many lowest layers [default: none].")] = None,
     classes: Annotated[
         Path | None, typer.Option(help="Text file with the names of the job's classes, one per line [default: those of the model].")
     ] = None,
@@ -69,7 +70,7 @@ def command(
         str,
         typer.Option(
             help="On a site, the name that its devices have for their data [default: that of the model]. Else the data to divide: digits,"
-            " a folder, sensors:ARCHIVE, or for --model a .npz file [default: the scenario's]."
+            " a folder, or a .npz file [default: the scenario's]."
         ),
     ] = "",
     clients: Annotated[
@@ -83,11 +84,8 @@ def command(
         int | None, typer.Option(min=1, help="Passes over a client's data per round, in place of --tau [default: with --model, 1].")
     ] = None,
     tau: TauOption = "",
-    optimiser: Annotated[
-        Literal["sgd", "adamw"] | None, typer.Option(help="Optimiser of the clients [default: with --model adamw, else the scenario's].")
-    ] = None,
     learning_rate: Annotated[
-        float | None, typer.Option(min=1e-12, help="Its learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's].")
+        float | None, typer.Option(min=1e-12, help="Learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's].")
     ] = None,
     seed: JobSeedOption = None,
     settings: SetOption = None,
@@ -131,7 +129,7 @@ def command(
     names = read_classes(classes) if classes is not None else ()
     options = [
         *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_on_site else data, seed=seed),
-        *model_settings(model=model, head=head, classes=names, epochs=epochs, optimiser=optimiser, learning_rate=learning_rate),
+        *model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
         *(settings or ()),
     ]
     on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
@@ -148,6 +146,8 @@ def command(
             scenario = "local"
             options = [*model_defaults(options), *options]
         chosen = load_job_scenario(scenario or "calm", options)
+        if release and not chosen.fit.model:
+            raise typer.BadParameter("it needs --model", param_hint="--release")
         start = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release and trained is None:

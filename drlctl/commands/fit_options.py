@@ -21,9 +21,7 @@ RoundsOption = Annotated[int | None, typer.Option(min=1, help="Number of trainin
 TauOption = Annotated[
     str, typer.Option(help="Local steps per round: a number, or adaptive (Wang et al., JSAC 2019) [default: the scenario's].")
 ]
-DataOption = Annotated[
-    str, typer.Option(help="Data: digits, a folder of IDX or CIFAR files or pictures, or sensors:ARCHIVE [default: the scenario's].")
-]
+DataOption = Annotated[str, typer.Option(help="Data: digits, a folder or a .npz file [default: the scenario's].")]
 JobSeedOption = Annotated[
     int | None, typer.Option(min=0, help="Seed of the first weights, the partition and the minibatches [default: the scenario's].")
 ]
@@ -34,8 +32,6 @@ OWN_DATA_DEADLINE_S = 3600.0
 """Default time limit of a round on the clients' own data.  Rounds notice a client that has gone much earlier."""
 MINIBATCH_SEEDS = 1000
 """Distance between the minibatch seeds of two jobs; each client adds its number."""
-SENSOR_NETWORK = "drlctl.runtime.models.networks.compact:activity_cnn"
-"""The default network for phone-sensor data."""
 
 USED_KEYS = ("fit", "topology", "name", "description", "model", "other_models")
 """The keys of a scenario that a training job on its own nodes uses."""
@@ -77,7 +73,7 @@ def as_settings(
 
 
 def model_settings(
-    *, model: str, head: bool, classes: Sequence[str], epochs: int | None, optimiser: str | None, learning_rate: float | None
+    *, model: str, head: bool, classes: Sequence[str], epochs: int | None, freeze: int | None, learning_rate: float | None
 ) -> list[str]:
     """The same for the options about a model and its optimiser."""
     values = {
@@ -85,7 +81,7 @@ def model_settings(
         "head_only": head,
         "data.classes": list(classes),
         "local.epochs": epochs,
-        "local.optimiser": optimiser,
+        "frozen_layers": freeze,
         "local.learning_rate": learning_rate,
     }
     return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value]
@@ -120,19 +116,16 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
 
 
 def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
-    """The scenario with these settings.  A split job has cut 1 and sensor data have their own network, unless something else is given.
+    """The scenario with these settings.  A split job has cut 1, unless something else is given.
 
     Raises InvalidConfig with the key that is wrong, and a usage error for a setting without effect on the job.
     """
     from drlctl.envs.scenario import load_scenario, with_settings
     from drlctl.runtime.errors import InvalidConfig
-    from drlctl.runtime.messages import NetworkSpec
 
     scenario = load_scenario(name_or_path)
     first_cut = ["fit.cut=1"] if as_settings(architecture="split")[0] in settings and not scenario.fit.cut else []
     scenario = with_settings(scenario, [*first_cut, *settings])
-    if scenario.fit.data.source.startswith("sensors:") and scenario.fit.network == NetworkSpec():
-        scenario = with_settings(scenario, [f"fit.network.factory={SENSOR_NETWORK}"])
     job = scenario.fit
     num_edges = scenario.topology.num_edges
     if job.root == "edge" and num_edges > 1:
@@ -164,8 +157,7 @@ def _check_named_nodes(topology: Topology, num_clients: int) -> None:
 def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
     if unused := sorted(set(_keys(settings)) - set(keys_below(settings, USED_KEYS))):
         raise typer.BadParameter(f"a training job uses [fit] and [topology]; leave out {', '.join(unused)}", param_hint="--set")
-    if job.model:
-        refuse_beside("--model", "the job trains the model's network", keys_below(settings, ("fit.network",)))
+    refuse_beside("--set", "the job trains the model's network", keys_below(settings, ("fit.network", "fit.facts")))
     for key in keys_below(settings, _NEEDS):
         needed, has_it = _NEEDS[key]
         if not has_it(job):

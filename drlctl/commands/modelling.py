@@ -164,9 +164,7 @@ def build_command(
             help="An architecture of the zoo, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
         ),
     ],
-    data: Annotated[
-        str, typer.Option(help="Training data: a folder of IDX files, CIFAR batches or pictures, or digits [default: the zoo model's own].")
-    ] = "",
+    data: Annotated[str, typer.Option(help="Training data: a folder of pictures, or digits [default: the zoo model's own].")] = "",
     weights: WeightsOption = "",
     freeze: Annotated[
         float | None,

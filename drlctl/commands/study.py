@@ -93,10 +93,8 @@ def levels(
     chosen = load_scenario(scenario, settings=[*(settings or ()), "topology.num_edges=1"])
     chosen.check_usual_nodes("the study of levels")
     require("train")
-    from drlctl.runtime.training.export import with_fitting_network
     from drlctl.workflows.studies.levels import run_levels
 
-    chosen = chosen.of_fit(with_fitting_network(chosen.fit))
     with ProgressLine() as progress:
         folder = run_levels(chosen, root=out, run_name=name, progress=progress)
     show_run(folder, wide=wide, as_json=as_json)

@@ -14,7 +14,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.messages import FitJob, FitReport, RoundRecord, TauSpec
+from drlctl.runtime.messages import FitJob, FitReport, NetworkSpec, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.training.access import TrainingAccess, access_for
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
@@ -196,7 +196,11 @@ def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
     """The scenario's training job on its running nodes, or None.  Raises like `job_of_model`."""
     if scenario.job is None:
         return None
+    from drlctl.runtime.training.data.labelled import describe_left_out  # imports Pillow
+
     job, start = _with_model(beside(scenario.fit))
+    for line in describe_left_out(job.data, job.model_facts):
+        log.warning("the job leaves out %s", line)
     return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys)
 
 
@@ -206,16 +210,15 @@ def job_access(scenario: Scenario) -> TrainingAccess:
     Its data also have the name of its model, by which `drlctl fit` asks the devices of a site for them.
     """
     fit = scenario.fit
-    access = access_for([fit if scenario.job is None else _with_model(fit)[0]])
-    named = {fit.model or scenario.model: path for path in access.data.values()}
-    return msgspec.structs.replace(access, data=access.data | named)
+    access = access_for([_with_model(fit)[0] if fit.model else msgspec.structs.replace(fit, network=NetworkSpec())])
+    if fit.data.source in access.data:
+        access.data[fit.model or scenario.model] = fit.data.source
+    return access
 
 
 def _with_model(job: FitJob) -> tuple[FitJob, Sequence[np.ndarray]]:
-    """The job with the network of its model, if it names one, and that model's weights."""
-    if not job.model:
-        return job, ()
-    with needs_extra("train", f"training {job.model}"):
+    """The job with the network of its model, and that model's weights."""
+    with needs_extra("train", f"training {job.model_name}"):
         from drlctl.runtime.training.model import job_of_model
 
     return job_of_model(job)

@@ -85,7 +85,7 @@ from drlctl.runtime.messages.edges import (
     TakeOver,
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
-from drlctl.runtime.messages.learning_task import DataSpec, DistilSpec, ModelFacts, NetworkSpec, TransferSpec
+from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.releases import (
     NodeReport,

@@ -76,7 +76,7 @@ def check_stragglers(job: FitJob, spec: StragglerSpec) -> None:
         )
     if not spec.copies:
         return
-    if job.data.private or job.data.partition in {"subject", "own"} or job.privacy is not None:
+    if job.data.private or job.data.is_own or job.privacy is not None:
         raise ValueError(
             f"stragglers.rule {spec.rule!r} gives each part of the data to {spec.tolerated + 1} clients, and these data are private:"
             " they may not be copied; use `leave_out`, which copies nothing"

@@ -1,4 +1,4 @@
-"""The network, the data set and the knowledge transfer of a training job."""
+"""The network and the data set of a training job."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The examples of a job, and their partition among the clients."""
 
     source: NameOrPath = "digits"
-    """Data set: `digits`, a path as `drlctl models build --data` takes it, or `sensors:PATH` for the phone-sensor archive.
+    """Data set: `digits`, a folder with a subfolder for each class, or a .npz file. On a site, the devices' name for their data.
 
     A node looks the name up among the data sets that its operator has named (runtime/training/access.py)."""
-    partition: Literal["iid", "dirichlet", "subject", "own"] = "dirichlet"
-    """Division among clients: at random, skewed by label (Dirichlet), or by the person who recorded the examples. `own`: nothing is
-    divided, because each client has other data under the name `source`. `drlctl fit` sets that for running nodes."""
+    partition: Literal["iid", "dirichlet", "own"] = "dirichlet"
+    """Division among clients: at random, or skewed by label (Dirichlet). `own`: nothing is
+    divided, because each client has other data under the name `source`. `drlctl fit` sets that on a site."""
     held_back: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
-    """With `fit.model`: share of the examples on which accuracy is measured, unless the data have a part for validation or tests."""
+    """Share of the examples on which accuracy is measured, unless the data have a part for validation or tests."""
     alpha: Positive = 0.5
     """Concentration of the Dirichlet distribution. The smaller it is, the more the clients' labels differ."""
     num_clients: AtLeastOne = 8
@@ -74,11 +74,7 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     seed: int = 0
     """Seed of the division."""
     classes: tuple[str, ...] = ()
-    """Classes to use, numbered anew in this order. Default: all; with `fit.model`, those of the model."""
-    subjects: tuple[int, ...] = ()
-    """Phone-sensor archive only: numbers of the people whose examples are used. Default: all."""
-    root_fraction: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
-    """Share of the training examples that the server keeps. The clients divide the others."""
+    """Classes of the job, numbered in this order. Default: those of the model."""
     examples_per_client: Count = 0
     """Most examples of a client, drawn at random from its own. 0: no limit."""
     private: bool = False
@@ -86,69 +82,12 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def __post_init__(self) -> None:
         check_ranges(self)
-        if len(set(self.classes)) != len(self.classes) or len(set(self.subjects)) != len(self.subjects):
-            raise ValueError(f"expected each class and each subject once, got {self.classes} and {self.subjects}")
-        if self.is_own and (self.root_fraction or self.examples_per_client or self.subjects):
-            raise ValueError("each client uses all of its own data: leave out root_fraction, examples_per_client and subjects")
+        if len(set(self.classes)) != len(self.classes):
+            raise ValueError(f"expected each class once, got {self.classes}")
+        if self.is_own and self.examples_per_client:
+            raise ValueError("each client uses all of its own data: leave out examples_per_client")
 
     @property
     def is_own(self) -> bool:
         """Whether each client has data of its own, and the server has none."""
         return self.partition == "own"
-
-
-# ----------------------------------------------------------------
-# Knowledge transfer from a base network: the job reuses its lower layers, and may distil its answers.
-#
-# The server loads the base or trains it before the first round. Clients get their part of it once, with their first Round.
-
-MAX_DIGEST_CHARS = 64
-"""Length of a SHA-256 in hexadecimal digits."""
-
-
-class DistilSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Knowledge distillation. Each client holds the whole base, so that its examples need not leave it.
-
-    Source: Hinton, Vinyals, Dean, arXiv:1503.02531, section 2.
-    """
-
-    share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.5
-    """Weight of the imitation in the loss. The labels have the rest."""
-    temperature: Positive = 2.0
-    """Temperature by which the logits of both networks are divided."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
-
-
-class TransferSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The base network and the layers that a job reuses (runtime/training/transfer/layers.py defines layers)."""
-
-    frozen: Count = 2
-    """Lowest layers that are taken from the base network and not trained."""
-    tuned: Count = 0
-    """Layers above those that start with the weights of the base network and are trained."""
-    distil: DistilSpec | None = None
-    """Knowledge distillation: clients also learn from the answers of the base network. Default: none."""
-    checkpoint: NameOrPath = ""
-    """Weights of the base network: folder of an earlier run or job, or a safetensors file. Default: the server trains it.
-
-    A node looks the name up among the paths that its operator has named, then below its state folder (runtime/training/access.py)."""
-    network: NetworkSpec | None = None
-    """Base network. Default: the network of the job."""
-    data: DataSpec | None = None
-    """Data on which the server trains the base network. Default: its own part of the job's data (`data.root_fraction`)."""
-    num_steps: AtLeastOne = 300
-    """Minibatches on which the server trains the base network."""
-
-    @property
-    def clients_need_base(self) -> bool:
-        """Whether clients need weights of the base in addition to those that they train."""
-        return self.frozen > 0 or self.distil is not None
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
-        if not self.frozen and not self.tuned and self.distil is None:
-            raise ValueError("this transfer reuses nothing: set frozen or tuned to a number of layers, or set distil")
-        if self.checkpoint and self.data is not None:
-            raise ValueError(f"a base is loaded or trained: give the checkpoint {self.checkpoint!r} or data, not both")

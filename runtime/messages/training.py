@@ -17,7 +17,6 @@ import msgspec
 
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Positive
 from drlctl.runtime.messages.computation_aware import AirCost
-from drlctl.runtime.messages.learning_task import MAX_DIGEST_CHARS
 from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.secure_aggregation import Masking, MaskingMessage
 from drlctl.runtime.messages.training_job import FitJob
@@ -28,6 +27,8 @@ Role = Literal["root", "aggregator", "relay", "server", "client", "observer", "p
 `relay`: a node that forwards messages. `server`: an edge that computes the stages behind the cut in split training. Jobs without a
 server have `peer`s that train and an `observer` that evaluates them."""
 
+MAX_DIGEST_CHARS = 64
+"""Length of a SHA-256 in hexadecimal digits."""
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
 Scoring = Literal["no", "first", "only", "compare"]
@@ -66,10 +67,6 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """One bit for each class of the job: whether such a client trains on examples of it."""
     hardware: Annotated[str, msgspec.Meta(max_length=100)] = ""
     """On what a client trains: `4 cores`, or the name of a GPU."""
-    data_digest: Digest = ""
-    """Of the files that the job divides among its clients. All nodes must have the same."""
-    keeps_state: bool = False
-    """Whether the node saves the job's state."""
     left_out: list[str] = []
     """Lines about the files and folders of its own data that a client does not read."""
 
@@ -182,8 +179,6 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes of training examples that left their owners in this round."""
     masking: MaskingCost | None = None
     """Cost of secure aggregation, if used. Its bytes are also in `up_bytes` and `down_bytes`."""
-    base_s: float = 0.0
-    """Time for which the server trained the base network before the first round."""
     consensus_distance: float | None = None
     """Weighted root mean square distance of the peers' weights from their mean, in jobs without a server."""
     epsilon: float | None = None

@@ -7,17 +7,17 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.config import check_ranges
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, AtLeastOne, Count, Name, NotNegative, Positive
 from drlctl.runtime.messages.computation_aware import SUMMED, AirSpec, StragglerSpec, check_air, check_stragglers
-from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec, TransferSpec
+from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
 
 
 def check_combination(job: FitJob) -> None:
     """Raise ValueError for settings that contradict each other."""
     if job.root == "edge" and job.architecture in {"hierarchical", "split"}:
         raise ValueError(f"{job.architecture!r} needs edges between the clients and the server: set root to 'cloud'")
-    if job.model:
-        _check_model(job)
+    _check_model(job)
     if job.data.is_own:
         _check_own_data(job)
     _check_local_steps(job)
@@ -27,8 +27,6 @@ def check_combination(job: FitJob) -> None:
     _check_momentum(job)
     if job.privacy is not None:
         _check_private(job, job.privacy)
-    if job.transfer is not None:
-        _check_transfer(job, job.transfer)
     if job.secure_aggregation:
         _check_secure(job)
     if job.architecture == "centralised" and job.data.private:
@@ -51,13 +49,11 @@ NO_OWN_DATA: dict[str, str] = {
 
 def _check_model(job: FitJob) -> None:
     """The weights of a model reach the clients through the server."""
-    if job.transfer is not None:
-        raise ValueError(f"the job starts from the weights of {job.model!r}, so it needs no base: leave out transfer, and see head_only")
-    if job.architecture == "local":
-        raise ValueError(f"clients of a `local` job receive no weights, so they cannot start from {job.model!r}: use `federated`")
+    if job.head_only and job.frozen_layers:
+        raise ValueError("head_only freezes all other layers: give --head or --freeze, not both")
     if job.architecture == "split" and job.facts is not None and job.facts.has_softmax:
         raise ValueError(f"`split` needs a network that returns logits, and {job.model!r} returns probabilities: use `federated`")
-    if (job.head_only or (job.facts is not None and job.facts.num_frozen)) and job.architecture not in AVERAGED:
+    if (job.freezes_layers or job.clients_need_base) and job.architecture not in AVERAGED:
         raise ValueError(
             f"{job.architecture!r} has no frozen layers because {NO_TRANSFER[job.architecture]}: train the whole network, or use "
             "`federated` or `hierarchical`"
@@ -70,13 +66,9 @@ def _check_own_data(job: FitJob) -> None:
             f"{job.architecture!r} cannot train on the clients' own data because {NO_OWN_DATA[job.architecture]}: use `federated` or "
             "`hierarchical`, or try it on this host with --clients N --data FOLDER"
         )
-    if not job.model:
-        raise ValueError("a job on the clients' own data needs a model, which fixes the classes and the preprocessing: give --model")
 
 
 def _check_local_steps(job: FitJob) -> None:
-    if job.head_only and not job.model:
-        raise ValueError("head_only needs a model, whose other layers are trained already: give --model")
     if job.local.epochs and (job.architecture not in AVERAGED or job.tau.rule != "fixed"):
         raise ValueError(
             "local.epochs needs the `federated` or `hierarchical` architecture and a fixed tau, which it replaces; "
@@ -145,21 +137,11 @@ def _check_private(job: FitJob, privacy: PrivacyConfig) -> None:
 
 NO_TRANSFER: dict[str, str] = {
     "centralised": "its clients have no network",
-    "local": "its clients receive no weights",
+    "local": "its clients receive only the weights that they train",
     "gossip": "it has no server that could give the base to a peer that joins later",
     "split": "its devices train the lower layers",
 }
 """Architecture -> why it has no knowledge transfer."""
-
-
-def _check_transfer(job: FitJob, transfer: TransferSpec) -> None:
-    if job.architecture in NO_TRANSFER:
-        raise ValueError(
-            f"{job.architecture!r} has no knowledge transfer because {NO_TRANSFER[job.architecture]}: use `federated` or `hierarchical`, "
-            "possibly with this job's result as the checkpoint"
-        )
-    if not transfer.checkpoint and transfer.data is None and not job.data.root_fraction:
-        raise ValueError("a base needs transfer.checkpoint, transfer.data, or data.root_fraction > 0 to train it on")
 
 
 MOMENTUM_COMPRESSOR = "dgc"
@@ -263,11 +245,15 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     name: Name = "fit"
     """Name of the job, without slashes or a leading dot."""
     network: NetworkSpec = NetworkSpec()
-    """Network to train, if there is no `model`."""
+    """Code of the model's network. drlctl fills it in."""
     model: str = ""
-    """PyTorch model to train, as `drlctl models list` names it. The job takes its network, weights and preprocessing. Default: none."""
+    """PyTorch model to train, as `drlctl models list` names it. The job takes its network, weights and preprocessing.
+
+    Default: the first model of a site; elsewhere `digits-compact`, of which no new version is built."""
     head_only: bool = False
-    """With `model`: train only the layer that computes the logits."""
+    """Transfer learning: train only the layer that computes the logits."""
+    frozen_layers: Count = 0
+    """Transfer learning: number of the model's lowest layers that keep their weights. Clients get them once, and never send them."""
     facts: ModelFacts | None = None
     """What nodes need to know about `model`. drlctl fills it in."""
     data: DataSpec = DataSpec()
@@ -310,8 +296,6 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """`federated` only: how a round does without its slowest clients. Default: it waits for all, or for its deadline."""
     air: AirSpec | None = None
     """`federated` only: over-the-air aggregation, MODELLED. Default: ordinary uploads."""
-    transfer: TransferSpec | None = None
-    """Transfer learning from a base network. Default: training starts with random weights."""
     evaluate_every: AtLeastOne = 1
     """Rounds between two evaluations. The last round is always evaluated."""
     peers: Literal["random", "ring"] = "random"
@@ -327,7 +311,7 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     step_retries: Count = 3
     """`split` only: repetitions of a message before the device gives up the round."""
     seed: Count = 0
-    """Seed of the first weights, and of the clients drawn for each round."""
+    """Seed of the first weights that the model has not learned, and of the clients drawn for each round."""
     folder: str = ""
     """Folder for the state of the job, below each node's state folder. `drlctl fit` sets it. Default: a restart begins anew."""
     max_claim: Count = 3
@@ -344,4 +328,21 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def clients_need_base(self) -> bool:
         """Whether clients get weights from the server in addition to those that they train."""
-        return self.facts.num_frozen > 0 if self.facts is not None else self.transfer is not None and self.transfer.clients_need_base
+        return self.facts is not None and self.facts.num_frozen > 0
+
+    @property
+    def freezes_layers(self) -> bool:
+        """Whether the job asks for transfer learning."""
+        return self.head_only or self.frozen_layers > 0
+
+    @property
+    def model_name(self) -> str:
+        """The model that the job trains, also if it names none."""
+        return self.model or "digits-compact"
+
+    @property
+    def model_facts(self) -> ModelFacts:
+        """The facts of a job that is ready for its nodes. Raises InvalidConfig if they have not been filled in."""
+        if self.facts is None:
+            raise InvalidConfig(f"the job has no facts about its model {self.model_name!r}; start it with `drlctl fit`")
+        return self.facts

@@ -15,7 +15,7 @@ import msgspec
 from drlctl.runtime.config import FilePath, NameOrPath, named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.files import below
-from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role, TransferSpec
+from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role
 from drlctl.runtime.models.networks import NETWORKS
 from drlctl.runtime.training.data.allowed import DATASET, AllowedDataset
 
@@ -31,11 +31,11 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Full names `package.module:factory`, or `timm` or `transformers` for their networks. Jobs choose the arguments, so list no factory
     that opens files named in its arguments."""
     data: dict[str, NameOrPath] = {}
-    """Name -> path of a data set or a checkpoint. The path of a phone-sensor archive begins with `sensors:`.
+    """Name -> path of a data set.
 
     `dataset:package.module:factory` is a callable that returns a torch Dataset."""
     state_dir: FilePath = ""
-    """Folder below which jobs save their state and look up checkpoints of earlier jobs. If empty, jobs that save state are refused;
+    """Folder below which jobs save their state. If empty, jobs that save state are refused;
     those on the clients' own data run without saving it."""
     private: bool = False
     """Whether the node's examples must stay on it, whatever a job says about its data."""
@@ -60,7 +60,6 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             job,
             data=self._resolve_data(job.data),
             folder=self._resolve_state(job.folder) if job.folder else "",
-            transfer=self._resolve_transfer(job.transfer) if job.transfer is not None else None,
         )
 
     def _resolve_own(self, job: FitJob, role: Role) -> FitJob:
@@ -77,16 +76,6 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         path = self.data[job.data.source]
         source = AllowedDataset(path) if path.startswith(DATASET) else path
         return msgspec.structs.replace(saved, data=msgspec.structs.replace(job.data, source=source))
-
-    def _resolve_transfer(self, transfer: TransferSpec) -> TransferSpec:
-        if transfer.network is not None:
-            self._check_network(transfer.network)
-        name = transfer.checkpoint
-        return msgspec.structs.replace(
-            transfer,
-            data=self._resolve_data(transfer.data) if transfer.data is not None else None,
-            checkpoint=(self.data.get(name) or self._resolve_state(name)) if name else "",
-        )
 
     def _check_network(self, spec: NetworkSpec) -> None:
         name = LIBRARIES.get(spec.factory, spec.factory)
@@ -113,7 +102,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if self.state_dir and (path := below(Path(self.state_dir), name)) is not None:
             return str(path)
         raise NotAllowed(
-            f"jobs may not use {name!r} as a folder or checkpoint on this node: give a relative name without `..`, which is looked up"
+            f"jobs may not use {name!r} as a folder on this node: give a relative name without `..`, which is looked up"
             f" below the folder that its operator sets with `drlctl node --state-dir` (training.state_dir in the configuration;"
             f" {'it is set' if self.state_dir else 'it is not set'})"
         )
@@ -124,25 +113,14 @@ ALLOW_VARIABLE = "DRLCTL_ALLOW"
 
 
 def allowed_names(more: Iterable[str] = ()) -> tuple[str, ...]:
-    """The names in ALLOW_VARIABLE, and `more`: networks as `package.module:factory`, files and folders."""
+    """The names in ALLOW_VARIABLE, and `more`: files and folders."""
     return tuple(name for name in (*os.environ.get(ALLOW_VARIABLE, "").split(","), *more) if name)
-
-
-def check_networks(jobs: Iterable[FitJob], allowed: Collection[str], origin: str) -> None:
-    """Raise NotAllowed if a job in the file `origin` has a network that neither comes with drlctl nor is among the `allowed` names."""
-    specs = [spec for job in jobs for spec in (job.network, job.transfer.network if job.transfer is not None else None) if spec is not None]
-    for spec in specs:
-        if spec.factory not in NETWORKS and spec.factory not in allowed:
-            raise NotAllowed(
-                f"{origin} uses the network {spec.factory!r}, whose code does not come with drlctl: if you trust it, run"
-                f" `drlctl --allow {spec.factory} ...`"
-            )
 
 
 def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) -> None:
     """Raise NotAllowed if the configuration in the file `origin` uses files that are neither in its folder nor `allowed`."""
     for name in named_files(config):
-        path = Path(name.rpartition(":")[2])
+        path = Path(name)
         located = (origin.parent / path).resolve()
         if not any(located.is_relative_to(Path(folder).resolve()) for folder in (str(origin.parent), *allowed)):
             raise NotAllowed(f"{origin} uses {name!r}, which is outside its folder: if you trust it, run `drlctl --allow {path} ...`")
@@ -155,10 +133,6 @@ def access_for(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAc
     for job in jobs:
         networks.add(job.network.factory)
         paths.add(job.data.source)
-        if job.transfer is not None:
-            networks.update([job.transfer.network.factory] if job.transfer.network is not None else [])
-            paths.update([job.transfer.data.source] if job.transfer.data is not None else [])
-            paths.update([job.transfer.checkpoint] if job.transfer.checkpoint else [])
     return TrainingAccess(
         networks=tuple(sorted(networks - NETWORKS)),
         data={path: path for path in sorted(paths) if not path.startswith(DATASET)},

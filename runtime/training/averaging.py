@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.secure.server_trainer import UnmaskingTrainer
 
 
-def make_server_trainer(prepare: Prepare, after_step: AfterStep) -> ServerTrainer:
+def make_server_trainer(prepare: Prepare) -> ServerTrainer:
     """Raises like `make_trainer` (trainers.py)."""
     kind = UnmaskingTrainer if prepare.job.secure_aggregation else ServerTrainer
-    return kind(prepare, after_step)
+    return kind(prepare)

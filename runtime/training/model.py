@@ -35,13 +35,12 @@ from drlctl.runtime.models.learn.trained_network import own_network, trained_net
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.registry import find_spec
-from drlctl.runtime.models.spec.zoo import ModelSpec
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import step_randomness
 from drlctl.runtime.training.common.network import layout_of, load_weights, make_job_network, return_logits, take_examples
 from drlctl.runtime.training.common.probe import probe_network
-from drlctl.runtime.training.transfer.transferred import Transferred
 
 
 class ModelJob(NamedTuple):
@@ -59,9 +58,15 @@ def job_of_model(job: FitJob) -> ModelJob:
     Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's settings do not fit it.
     """
     import_from_here()
-    spec = find_spec(job.model)
-    manifest = load_manifest(ensure_model(job.model))
+    spec = find_spec(job.model_name)
+    manifest = load_manifest(ensure_model(job.model_name))
     _check_trainable(spec, manifest.answer)
+    if job.facts is None and job.network != NetworkSpec():
+        raise InvalidConfig("drlctl fills in fit.network: add your network with `drlctl models add`, and name it as fit.model")
+    if spec.name in ZOO and not spec.fit.epochs:
+        if job.freezes_layers:
+            raise InvalidModel(f"{spec.name} has random weights, and frozen layers need trained ones: give another --model")
+        spec = replace(spec, fit=replace(spec.fit, seed=job.seed))
     served = _served_network(spec, len(manifest.classes))
     example = torch.from_numpy(random_tensor(spec.input, np.random.default_rng(0)))
     facts, logits = _observe(served, _input_facts(spec, manifest.version), spec, example)
@@ -100,12 +105,7 @@ def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path
     """
     import_from_here()
     network = make_job_network(job)
-    if job.facts is not None:
-        load_weights(network, weights, frozen)
-    else:
-        if job.transfer is not None and (transferred := Transferred(job, job.transfer, network)).lacks_base:
-            transferred.take_over(frozen)
-        flat.from_vector(network, weights)
+    load_weights(network, weights, frozen)
     write_atomically(
         path, save_state({name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()})
     )
@@ -214,13 +214,12 @@ def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
 
 def _with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
     """The job's network as a node has it, with the floats of `served`. In the heads, a class that is not `known` has random weights."""
-    assert job.facts is not None
     network = make_job_network(job)
     own = network.state_dict()
     state = {name: tensor if tensor.is_floating_point() else own.get(name, tensor) for name, tensor in served.state_dict().items()}
     classes = job.data.classes
     same = [(place, known.index(name)) for place, name in enumerate(classes) if name in known]
-    for head in job.facts.heads:
+    for head in job.model_facts.heads:
         layer = network.get_submodule(head)
         if len(same) < len(classes):
             with torch.random.fork_rng(devices=[]):

@@ -73,7 +73,7 @@ class FitSession:
     ) -> None:
         """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
 
-        `start`: the first weights of a job with a model (model.py). `keys` and `insecure` as for a Context.
+        `start`: the first weights of the job's model (model.py). `keys` and `insecure` as for a Context.
         """
         self._start = start
         self.job = job
@@ -146,7 +146,6 @@ class FitSession:
                     f"{name} was not ready for job {self.job.name!r} within {limit_s:g} s;"
                     f" {len(ready)} of {len(requests)} nodes were: use fewer clients, or a host that is less busy"
                 ) from exc
-        _check_same_data(self.job, ready)
         return ready
 
     def run(self, on_record: Callable[[RoundRecord, FitReport], None] | None = None, timeout_s: float = float("inf")) -> FitReport:
@@ -342,14 +341,3 @@ class FitSession:
                 check()
                 if rest_s <= CHECK_S:
                     raise
-
-
-def _check_same_data(job: FitJob, ready: Mapping[str, FitReady]) -> None:
-    """Raise InvalidInput if nodes have divided different files, because then their parts and the numbers of their classes differ."""
-    holders = {one.data_digest: name for name, one in ready.items() if one.data_digest}
-    if len(holders) > 1:
-        first, second, *_ = holders.values()
-        raise InvalidInput(
-            f"job {job.name!r} divides one data set among its clients, but {first} and {second} have different files as"
-            f" {job.data.source!r}; on a site, `drlctl fit` trains on each client's own data"
-        )

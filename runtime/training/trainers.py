@@ -47,16 +47,16 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
         case "client":
             return ClientTrainer(prepare, after_step)
         case _:
-            return make_server_trainer(prepare, after_step)
+            return make_server_trainer(prepare)
 
 
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
     """On what the node trains, and the name of that for users. `train_on` as in TrainingAccess. Raises InvalidConfig for a missing GPU.
 
-    Only the clients of federated and hierarchical jobs without a base network use more than one core.
+    Only the clients of federated and hierarchical jobs use more than one core.
     """
     job = prepare.job
-    may_choose = prepare.role == "client" and job.architecture in AVERAGED and job.transfer is None
+    may_choose = prepare.role == "client" and job.architecture in AVERAGED
     kind, _, number = (train_on or ("cuda" if torch.cuda.is_available() else "cpu")).partition(":")
     if not may_choose or not (train_on or job.data.is_own):
         hardware = ONE_CORE

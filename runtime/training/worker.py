@@ -19,12 +19,11 @@ from typing import Any, cast
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidModel
+from drlctl.runtime.errors import DrlctlError, InvalidModel
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
@@ -151,8 +150,6 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._folder = task.folder
         if task.role == "relay":
             return Prepared(job=job.name)
-        if job.model and job.facts is None:
-            raise InvalidConfig(f"the job names the model {job.model!r}, but has nothing about it; start it with `drlctl fit`")
         self._slowdown = task.slowdown
         self._cancelled_round = -1
         self._steps = ShortestDurations()
@@ -166,15 +163,15 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             raise InvalidModel(f"the weights take {num_bytes} bytes, expected at most {MAX_WEIGHTS_BYTES}; use a smaller network")
         if self._slowdown > 1 and hasattr(self._trainer, "time_step"):
             self._time_first_steps(self._trainer.time_step)
-        return msgspec.structs.replace(prepared, hardware=hardware, data_digest=_data_digest(task), keeps_state=task.folder is not None)
+        return msgspec.structs.replace(prepared, hardware=hardware)
 
     def _make_trainer(self, task: Prepare) -> tuple[Any, str]:
         """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
-        if task.job.data.is_own and task.role != "client":
-            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task, self._after_step), ""
+        if task.role == "aggregator" or (task.job.data.is_own and task.role != "client"):
+            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task), ""
         import_for_good("torch")
         trainers = importlib.import_module("drlctl.runtime.training.trainers")
-        if task.job.transfer is not None or task.job.data.is_own:  # the server may train a base first, and a client reads all its files
+        if task.job.data.is_own:  # a client reads all its files
             _lower_priority()  # not earlier: loading torch holds the interpreter's lock, so requests wait until it is done
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
@@ -230,14 +227,6 @@ def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     _, kind = ANSWERS[type(task)]
     identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
     return kind(**identity, error=error)
-
-
-def _data_digest(task: Prepare) -> str:
-    """Digest of the files that this node divides as all others do; empty if it reads none, or has its own."""
-    data = task.job.data
-    path = Path(data.source)
-    reads = task.role in {"root", "observer", "client", "peer"} and not data.is_own
-    return hash_data(path) if reads and path.exists() else ""
 
 
 def _lower_priority() -> None:

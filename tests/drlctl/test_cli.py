@@ -180,7 +180,7 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     assert complete_scenario("") == [*shipped_scenarios(), "mine.toml"]
     assert complete_policy("le") == ["learned"]
     assert "greedy" in complete_policy("")
-    assert complete_model("digits") == ["digits-cnn", "digits-mlp"]
+    assert complete_model("digits") == ["digits-cnn", "digits-compact", "digits-mlp", "digits-pretrained"]
     assert complete_bundle("") == ["runs/train/bundle"]
 
 

@@ -36,13 +36,13 @@ profile = "profiles/mine.json"
 [topology.uplink]
 rate = { kind = "trace", path = "city.jsonl" }
 [fit.data]
-source = "sensors:walks.tar.gz"
+source = "walks.npz"
 """
 
 
 def test_paths_count_from_the_scenario_s_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Paths in a scenario are relative to its folder, not to the current one."""
-    (tmp_path / "walks.tar.gz").touch()
+    (tmp_path / "walks.npz").touch()
     (tmp_path / "mine.toml").write_text(FILES)
     monkeypatch.chdir(tmp_path)
     loaded = load_scenario("mine.toml")
@@ -51,29 +51,23 @@ def test_paths_count_from_the_scenario_s_folder(tmp_path: Path, monkeypatch: pyt
     assert isinstance(loaded.topology.uplink.rate, TraceRate)
     assert loaded.topology.uplink.rate.path == str(tmp_path / "city.jsonl")
     assert loaded.profile == str(tmp_path / "profiles" / "mine.json")
-    assert loaded.fit.data.source == f"sensors:{tmp_path / 'walks.tar.gz'}"
+    assert loaded.fit.data.source == f"{tmp_path / 'walks.npz'}"
 
 
-FOREIGN_NETWORKS = (
-    '[fit]\nnetwork = { factory = "os:mkdir", arguments = { path = "made" } }',
-    '[fit.transfer]\ncheckpoint = "base"\nnetwork = { factory = "os:mkdir" }',
-)
 FOREIGN_FILES = (
     '[fit.data]\nsource = "/etc"',
-    '[fit.data]\nsource = "sensors:../walks.tar.gz"',
-    '[fit.transfer]\ncheckpoint = "link/passwd"',
+    '[fit.data]\nsource = "../walks.npz"',
+    '[fit.data]\nsource = "link/passwd"',
     '[topology.uplink]\nrate = { kind = "trace", path = "../city.jsonl" }',
 )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("text", "name"), [*((text, "os:mkdir") for text in FOREIGN_NETWORKS), *zip(FOREIGN_FILES, ("/etc", "..", "/etc", ".."), strict=True)]
-)
+@pytest.mark.parametrize(("text", "name"), [*zip(FOREIGN_FILES, ("/etc", "..", "/etc", ".."), strict=True)])
 def test_a_file_from_elsewhere_uses_only_what_the_user_allows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, name: str
 ) -> None:
-    """Other code and other files are refused by the name that allows them."""
+    """Other files are refused by the name that allows them."""
     folder = tmp_path / "received"
     folder.mkdir()
     (folder / "link").symlink_to("/etc")

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -14,14 +15,15 @@ from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, held, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
+from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.access import access_for, allowed_names, check_networks
-from drlctl.workflows.jobs.fit_checks import check_jobs, check_names, completed
+from drlctl.runtime.training.access import access_for
+from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines, on_machines
 from drlctl.workflows.jobs.own_data import OnClients, run_on_machines
 from drlctl.workflows.jobs.run_jobs import run_remaining, warm_up
@@ -41,19 +43,18 @@ def fit(
 ) -> FitRun:
     """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them one after another.
 
-    Raises InvalidConfig for jobs with different numbers of clients, what `check_jobs` raises, SystemFailure if a node does not start or
+    Raises InvalidConfig for jobs with different data, what `resolve_job` raises, SystemFailure if a node does not start or
     ends early, RoundFailed if the only job fails.
     """
-    if len({job.data.num_clients for job in jobs}) != 1:
-        raise InvalidConfig("jobs on the same nodes need the same number of clients")
+    if len({job.data for job in jobs}) != 1:
+        raise InvalidConfig("jobs on the same nodes need the same data and clients")
     if any(job.data.is_own for job in jobs):
         raise InvalidConfig("nodes on this host have no data of their own: train on a site, or give another data.partition")
-    if len(jobs) > 1 and any(job.model for job in jobs):
-        raise InvalidConfig("a comparison of jobs trains fit.network: leave out fit.model, or run `drlctl fit` for each job")
-    jobs, (start, *_) = zip(*map(completed, jobs), strict=True)
-    check_jobs(jobs)
+    first, _ = resolve_job(jobs[0])
+    check_data(first)
+    jobs = [first, *jobs[1:]]
     folder = create_run(root, scenario, seeds=[jobs[0].seed], name=run_name)
-    return _run_jobs(scenario, jobs, start, folder, progress, on_unfinished)
+    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
 
 
 def fit_on_machines(
@@ -66,11 +67,10 @@ def fit_on_machines(
     on_clients: OnClients,
     on_unfinished: OnUnfinished,
 ) -> FitRun:
-    """Run the scenario's job on the own data of running nodes.  Raises like `on_machines`, `completed` and `run_on_machines`."""
+    """Run the scenario's job on the own data of running nodes.  Raises like `on_machines`, `resolve_job` and `run_on_machines`."""
     job = on_machines(scenario.fit, machines)
-    check_names(job)
     name = f"{job.model}-{secrets.token_hex(4)}"  # nodes keep the state of jobs by their names
-    job, start = completed(msgspec.structs.replace(job, name=name, folder=name))
+    job, start = resolve_job(msgspec.structs.replace(job, name=name, folder=name))
     folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
     write_json(folder.path / MACHINES_NAME, machines)
     write_json(folder.path / JOBS_NAME, [job])
@@ -84,15 +84,16 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clien
     """
     folder = open_run(path)
     scenario = folder.load_scenario()
-    jobs = _read_jobs(folder)
+    jobs = read_jobs(folder)
     ledger = FitLedger(folder, jobs, scenario.topology.emulation_notice())
     if not ledger.remaining:
         note(f"run {path} is finished")
         return ledger.run
-    start = _start_again(jobs) if any(job.model for job in jobs) else ()
+    start = _start_again(jobs[0])
     if jobs[0].data.is_own:
         return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
-    return _run_jobs(scenario, jobs, start, folder, progress, on_unfinished)
+    check_data(jobs[0])
+    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
 
 
 def how_to_go_on(run: FitRun) -> str:
@@ -109,20 +110,18 @@ def how_to_go_on(run: FitRun) -> str:
     return f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it again"
 
 
-def _read_jobs(folder: RunFolder) -> tuple[FitJob, ...]:
-    """Raises NotAllowed for a network of somebody else, because run folders can be copied."""
-    jobs = read_json(folder.path / JOBS_NAME, tuple[FitJob, ...], "the jobs of a run of `drlctl fit`")
-    check_networks([job for job in jobs if not job.model], allowed_names(), str(folder.path))  # `_start_again` checks the others
-    return jobs
+def read_jobs(folder: RunFolder) -> list[FitJob]:
+    """The jobs of a run, of which the first is resolved.  Raises InvalidInput and InvalidConfig."""
+    path = folder.path / JOBS_NAME
+    return [decode_config(job, FitJob, str(path)) for job in read_json(path, list[dict[str, Any]], "the jobs of a run of `drlctl fit`")]
 
 
-def _start_again(jobs: Sequence[FitJob]) -> tuple[np.ndarray, ...]:
+def _start_again(job: FitJob) -> tuple[np.ndarray, ...]:
     """The first weights of a run's model.  Raises InvalidInput if this host's model of that name is not the one with which it began."""
-    again, start = completed(jobs[0])
-    if again.facts is not None and jobs[0].facts is not None:  # nodes compare the probe, with a tolerance for other processors
-        again = msgspec.structs.replace(again, facts=msgspec.structs.replace(again.facts, probe=jobs[0].facts.probe))
-    if msgspec.json.encode([again]) != msgspec.json.encode(jobs):
-        raise InvalidInput(f"the model {again.model!r} has changed since this run began; start a new run")
+    again, start = resolve_job(job)
+    facts = msgspec.structs.replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance
+    if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, job.facts]):
+        raise InvalidInput(f"the model {job.model_name!r} has changed since this run began; start a new run")
     return start
 
 
@@ -158,13 +157,12 @@ def _kept_in(folder: RunFolder, job: FitJob) -> FitJob:
 def _run_jobs(
     scenario: Scenario,
     jobs: Sequence[FitJob],
-    start: Sequence[np.ndarray],
     folder: RunFolder,
     progress: Progress,
     on_unfinished: OnUnfinished,
 ) -> FitRun:
     kept = [_kept_in(folder, job) for job in jobs]
-    access = access_for(kept, folder.nodes.resolve())
+    access = access_for(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
     num_devices = jobs[0].data.num_clients
     with held(folder):
         write_json(folder.path / JOBS_NAME, kept)
@@ -175,5 +173,5 @@ def _run_jobs(
             with launch_nodes(scenario.topology, *model_dirs, num_devices=num_devices, preload=False, training=access) as nodes:
                 if len(jobs) > 1:
                     warm_up(nodes, num_devices, progress)
-                run_remaining(nodes, ledger, progress, start, folder.weights if len(jobs) == 1 else None)
+                run_remaining(nodes, ledger, progress, folder.weights if len(jobs) == 1 else None)
     return ledger.run

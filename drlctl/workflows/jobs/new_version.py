@@ -6,32 +6,33 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
+from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import NewVersion, build_version, ensure_model
 from drlctl.runtime.progress import Progress
+from drlctl.workflows.jobs.fitting import read_jobs
 
 
 def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVersion] | None:
-    """Build the version of a finished run, unless it is built, and add it to the run's summary.  None if no model was trained.
+    """Build the version of a finished run, unless it is built, and add it to the run's summary.  None without one network of a named model.
 
     Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
     """
-    if len(run.jobs) != 1 or not run.jobs[0].model:
+    if len(run.jobs) != 1 or not run.jobs[0].model or run.jobs[0].architecture == "local":
         return None
     folder = RunFolder(Path(run.folder))
-    (job,) = read_json(folder.path / JOBS_NAME, tuple[FitJob], "the jobs of a run of `drlctl fit`")
-    assert job.facts is not None, "the job of a model has facts"
+    (job,) = read_jobs(folder)
     present = load_manifest(ensure_model(job.model)).version
-    if present != job.facts.version:
+    if present != job.model_facts.version:
         raise InvalidInput(
-            f"this run has trained version {job.facts.version} of {job.model!r}, but this host has {present} now; --no-build shows the run"
+            f"this run has trained version {job.model_facts.version} of {job.model!r}, but this host has {present} now;"
+            " --no-build shows the run"
         )
     import_from_here()
     built = build_version(job.model, folder.weights, job.data.classes, progress)
@@ -39,7 +40,7 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
     version = TrainedVersion(
         model=job.model,
         version=manifest.version,
-        old_version=job.facts.version,
+        old_version=job.model_facts.version,
         folder=str(built.folder),
         comparison=run.jobs[0].comparison if job.data.is_own else _compare_here(job, folder.weights),
         notes=(*manifest.notes, *manifest.warnings),

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
-
-import numpy as np
 
 from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.experiments.studies.fit.summary import explain_left_out
-from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost, RoundFailed, SystemFailure
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel, PeerLost, RoundFailed, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
+from drlctl.workflows.jobs.fit_checks import resolve_job
 
 
 def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
@@ -25,19 +23,17 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
     run_job(nodes, job, between(progress, 0.0, 0.0))
 
 
-def run_remaining(
-    nodes: RunningNodes, ledger: FitLedger, progress: Progress, start: Sequence[np.ndarray] = (), result: Path | None = None
-) -> None:
+def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None) -> None:
     """Run the remaining jobs of a run.  If there are several, a job that is refused or fails is reported and left out.
 
-    `start` and `result` are for a run of one job, as in `run_job`.
-    Raises what `run_job` raises; InvalidInput and RoundFailed only if no job succeeds.
+    `result` is for a run of one job, as in `run_job`.
+    Raises what `run_job` raises; refusals and RoundFailed only if no job succeeds.
     """
     jobs = ledger.remaining
     for index, job in enumerate(jobs):
         try:
-            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)), start, result)
-        except (InvalidInput, RoundFailed) as exc:
+            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)), result)
+        except (InvalidConfig, InvalidInput, InvalidModel, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise
             note(f"{job.name} is left out: {exc}")
@@ -46,14 +42,13 @@ def run_remaining(
             ledger.add(job, records)
 
 
-def run_job(
-    nodes: RunningNodes, job: FitJob, progress: Progress, start: Sequence[np.ndarray] = (), result: Path | None = None
-) -> tuple[RoundRecord, ...]:
+def run_job(nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
     """Run one job to its end, from its start or its saved state, and return the records of all rounds.
 
-    `start`: the first weights of its model. `result` as in `follow`.
-    Raises InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
+    `result` as in `follow`.
+    Raises like `resolve_job`, InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
     """
+    job, start = resolve_job(job)
     with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
         progress(f"{job.name}: nodes load torch and data", 0.0)
         try:
@@ -114,4 +109,5 @@ def round_line(job: FitJob, record: RoundRecord) -> str:
     missing = f", {len(record.missing)} missing" if record.missing else ""
     air = ", modelled air" if record.air is not None else ""
     tau = "" if job.local.epochs else f", tau {record.tau}"
-    return f"{job.model or job.name}: round {record.round} of {job.rounds}{tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"
+    name = job.model if job.data.is_own else job.name
+    return f"{name}: round {record.round} of {job.rounds}{tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"

@@ -18,13 +18,12 @@ class VersionJudge:
 
     def __init__(self, job: FitJob) -> None:
         """Raises InvalidDataset, and like `job_of_model`."""
-        assert job.facts is not None
         self._job = job
-        self._held_back = load_job_data(job.data, job.facts).test
+        self._held_back = load_job_data(job).test
         self._network = make_job_network(job)
         load_weights(self._network, *job_of_model(job).start)
         self._logits = compute_logits(self._network, self._held_back)
-        self._accepted = [(self._logits, job.facts.new_classes)]
+        self._accepted = [(self._logits, job.model_facts.new_classes)]
 
     def compare(self, weights: Path) -> VersionComparison:
         """Compare a state dict with the last accepted version, or with an earlier one against which it does harm.

@@ -16,16 +16,20 @@ from drlctl.experiments.studies.levels.report import LevelsRun
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, at_fixed_pace, training_jobs
 from drlctl.experiments.studies.levels.serving import serve_levels
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import RoundFailed
+from drlctl.runtime.errors import InvalidConfig, RoundFailed
 from drlctl.runtime.files import write_json
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.progress import Progress, between, silent
+from drlctl.runtime.models.added.fitted_spec import fitted_spec
+from drlctl.runtime.models.build import build_spec, ensure_model
+from drlctl.runtime.models.building.measure import write_manifest
+from drlctl.runtime.models.registry import find_spec
+from drlctl.runtime.progress import Progress, between
 from drlctl.runtime.topology import node_name
 from drlctl.runtime.training.common.checkpoint import read_trained
-from drlctl.runtime.training.export import check_servable, export_job, share_references
-from drlctl.workflows.jobs.fit_checks import check_jobs
+from drlctl.runtime.training.model import save_result
+from drlctl.workflows.jobs.beside_requests import with_times_of
+from drlctl.workflows.jobs.fit_checks import resolve_job
 from drlctl.workflows.jobs.fitting import fit
 
 TRAINED = 0.65
@@ -37,10 +41,10 @@ def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, p
     """Train at every place of training, serve the trained networks at every level, and write summary.json into a run folder.
 
     The served weights are the trained ones.  Raises InvalidConfig for a job that nodes cannot serve, RoundFailed if a job fails, and what
-    `fit`, `export_job` and `serve_levels` raise.
+    `fit`, `build_spec` and `serve_levels` raise.
     """
-    check_servable(scenario.fit)
-    check_jobs((scenario.fit,))
+    if not find_spec(scenario.fit.model_name).has_labels:
+        raise InvalidConfig(f"the levels answer labelled examples of {scenario.fit.model_name!r}, which has none; add it with --data")
     reference_s = load_manifest(ensure_model(scenario.model, progress=progress)).full_reference_s
     throttled = msgspec.structs.replace(scenario, topology=at_fixed_pace(scenario.topology, reference_s))
     folder = create_run(root, throttled, seeds=[scenario.fit.seed], name=run_name)
@@ -79,18 +83,21 @@ def _export(jobs: Mapping[Place, FitJob], folder: RunFolder, progress: Progress)
     networks: dict[Place, list[Path]] = {place: [] for place in jobs}
     for index, (place, job) in enumerate(jobs.items()):
         devices = [node_name("device", number) for number in range(job.data.num_clients)]
+        resolved, (_, frozen) = resolve_job(job)
         for node in devices if job.architecture == "local" else [job.root]:
-            directory = folder.path / "models" / f"{job.name}-{node}"
-            progress(f"exporting {directory.name}", index / len(jobs))
-            export_job(job, read_trained(RunFolder(folder.training).nodes / job.name / node), directory.name, directory, silent)
+            weights = folder.training / f"{job.name}-{node}.safetensors"
+            progress(f"building {weights.stem}", index / len(jobs))
+            save_result(resolved, read_trained(RunFolder(folder.training).nodes / job.name / node), frozen, weights)
+            spec = fitted_spec(find_spec(job.model_name), weights, resolved.data.classes)
+            directory = build_spec(msgspec.structs.replace(spec, name=weights.stem, variants=(VARIANT,)), folder.path)
             networks[place].append(directory)
-    share_references([directory for group in networks.values() for directory in group])
+            write_manifest(with_times_of(load_manifest(networks["cloud"][0]), load_manifest(directory)), directory)
     return networks
 
 
 def _info(job: FitJob, num_requests: int) -> str:
     return (
-        f"{job.network.factory.rpartition(':')[2]} on {job.data.source}: {job.data.num_clients} devices, {job.data.partition} data, "
+        f"{job.model_name} on {job.data.source}: {job.data.num_clients} devices, {job.data.partition} data, "
         f"{job.rounds * job.tau.tau} local steps each; then {num_requests} requests at every level, one at a time."
     )
 

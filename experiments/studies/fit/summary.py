@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
-from drlctl.runtime.messages import AirCost, FitJob, RoundRecord, TransferSpec
+from drlctl.runtime.messages import AirCost, FitJob, RoundRecord
 from drlctl.runtime.training.common.role import SILENT
 
 NEAR_BEST = 0.99
@@ -60,10 +60,6 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     """All devices, modelled."""
     raw_bytes: int
     """Raw training data that left its owner."""
-    transfer: str = ""
-    """Transfer learning: `2 frozen, distilled 0.5 at T 2`; empty without it."""
-    base_s: float = 0.0
-    """Time in which the server trained the base network, before the first round."""
     secure_aggregation: bool = False
     masking_bytes: int = 0
     """Keys, shares and so on over one link, up and down, in addition to the masked updates."""
@@ -117,8 +113,6 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -
         wan_down_bytes=sum(record.down_bytes[1] for record in records),
         device_joules=math.fsum(record.device_joules for record in records),
         raw_bytes=sum(record.raw_bytes for record in records),
-        transfer=_transfer(job.transfer) if job.transfer is not None else "",
-        base_s=math.fsum(record.base_s for record in records),
         secure_aggregation=job.secure_aggregation,
         masking_bytes=sum(cost.up_bytes + cost.down_bytes for cost in costs),
         masking_s=math.fsum(cost.exchange_s + cost.reveal_s for cost in costs),
@@ -148,12 +142,6 @@ def _mean_air(costs: Sequence[AirCost]) -> AirCost | None:
         num_values=costs[0].num_values,
         num_silent=round(sum(cost.num_silent for cost in costs) / len(costs)),
     )
-
-
-def _transfer(spec: TransferSpec) -> str:
-    layers = [f"{count} {kind}" for count, kind in ((spec.frozen, "frozen"), (spec.tuned, "tuned")) if count]
-    distil = [f"distilled {spec.distil.share:g} at T {spec.distil.temperature:g}"] if spec.distil is not None else []
-    return ", ".join([*layers, *distil])
 
 
 def _reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:

@@ -9,20 +9,23 @@ import msgspec
 from drlctl.runtime.messages import (
     MIN_HIDDEN,
     AirSpec,
-    DataSpec,
-    DistilSpec,
     FitJob,
     LocalSpec,
     PrivacyConfig,
     StragglerSpec,
-    TransferSpec,
 )
 from drlctl.runtime.training.aggregation import AGGREGATORS
 
-WITHOUT_UPDATES: dict[str, Any] = {"compressor": "identity", "privacy": None, "transfer": None, "secure_aggregation": False}
+WITHOUT_UPDATES: dict[str, Any] = {
+    "compressor": "identity",
+    "privacy": None,
+    "head_only": False,
+    "frozen_layers": 0,
+    "secure_aggregation": False,
+}
 """Architectures without an aggregator have no updates to compress or protect, and no base model to distribute."""
-ROOT_FRACTION = 0.2
-"""Share of the examples that the server keeps to train a base model, in the variants with transfer learning."""
+PRETRAINED = "digits-pretrained"
+"""The model of the variants with transfer learning, if the job names none.  It is the default network after two epochs on digits."""
 SECURE: dict[str, Any] = {
     "secure_aggregation": True, "compressor": "identity", "privacy": None, "aggregator": "fedavg", "sample_fraction": 1.0
 }  # fmt: skip
@@ -61,8 +64,8 @@ def every_variant(base: FitJob) -> tuple[FitJob, ...]:
         **{f"aggregator {name}": {"aggregator": name, "privacy": None, **OPEN} for name in AGGREGATORS if name != "fedavg"},
         "FedProx": {"local": msgspec.structs.replace(base.local, proximal=0.1)},
         "half of the clients": {"sample_fraction": 0.5, "privacy": None, **OPEN},
-        "transfer 2 layers frozen": {"transfer": TransferSpec(frozen=2), "data": _with_root_part(base)},
-        "transfer distilled": {"transfer": TransferSpec(frozen=2, distil=DistilSpec()), "data": _with_root_part(base)},
+        "transfer 2 layers frozen": {"model": base.model or PRETRAINED, "head_only": False, "frozen_layers": 2},
+        "transfer head only": {"model": base.model or PRETRAINED, "head_only": True, "frozen_layers": 0},
         **({"secure aggregation": SECURE} if base.data.num_clients >= MIN_HIDDEN else {}),
         "private": {
             "privacy": PrivacyConfig(max_norm=1.0, noise_multiplier=0.3, sampling_fraction=base.sample_fraction),
@@ -82,7 +85,7 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
     """Rounds that do not wait for the slowest client, and over-the-air aggregation.  Private data have no copies."""
     plain = {**SECURE, "secure_aggregation": False, "local": msgspec.structs.replace(base.local, momentum=0.0)}
     rules = {"slowest left out": "leave_out", "backup copies": "backup", "gradient coding": "coded"}
-    may_copy = not base.data.private and base.data.partition != "subject"
+    may_copy = not base.data.private
     return {
         **{
             name: {**plain, "stragglers": StragglerSpec(rule=rule)}  # type: ignore[arg-type]
@@ -99,10 +102,6 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
 def _plain(local: LocalSpec) -> LocalSpec:
     """Without the proximal term and gradient clipping, which need the gradient of the whole network."""
     return msgspec.structs.replace(local, proximal=0.0, max_gradient_norm=0.0)
-
-
-def _with_root_part(base: FitJob) -> DataSpec:
-    return msgspec.structs.replace(base.data, root_fraction=base.data.root_fraction or ROOT_FRACTION)
 
 
 def _tau(base: FitJob, tau: int) -> Any:

@@ -75,14 +75,13 @@ def goes_back(before: str, after: str) -> bool:
 def training_jobs(base: FitJob) -> dict[Place, FitJob]:
     """A training job for each place, with the same network, data and number of local steps.
 
-    The techniques of federated rounds, such as compression and adaptive tau, are off, because not every place has updates.  The server
-    has no data, and no job stops at a target accuracy.
+    The techniques of federated rounds, such as compression and adaptive tau, are off, because not every place has updates.  No job
+    stops at a target accuracy.
     """
     tau = msgspec.structs.replace(base.tau, rule="fixed")
     plain = msgspec.structs.replace(
         base,
         **WITHOUT_UPDATES,
-        data=msgspec.structs.replace(base.data, root_fraction=0.0),
         tau=tau,
         stragglers=None,
         air=None,

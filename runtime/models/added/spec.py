@@ -41,7 +41,7 @@ from drlctl.runtime.models.added.inputs import (
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling
-from drlctl.runtime.models.datasets import check_exists, detect
+from drlctl.runtime.models.datasets import check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
@@ -374,8 +374,10 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
     """
     is_folder = spec.has_labels and data.source not in BUILT_IN and data.arrays is None
-    if not is_folder or not (data.sounds or detect(Path(data.source)) == "folder"):
+    if not is_folder:
         return []
+    if not data.sounds:
+        check_labelled(Path(data.source))
     folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
     known, origins = merge(sources)
     count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size

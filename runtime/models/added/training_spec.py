@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added.imported_files import with_options
-from drlctl.runtime.models.datasets import detect, load_dataset
+from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.networks.factories import taken_arguments
@@ -41,7 +41,7 @@ def make_spec(target: str, options: ModelOptions) -> ModelSpec:
     if options.num_exits not in (0, base.num_exits):
         rising = tuple((exit + 1) / (options.num_exits + 1) for exit in range(options.num_exits + 1))
         spec = replace(spec, num_exits=options.num_exits, exit_weights=rising)
-    is_folder = options.data not in BUILT_IN and Path(options.data).is_dir() and detect(Path(options.data)) == "folder"
+    is_folder = options.data not in BUILT_IN and Path(options.data).is_dir()
     if is_folder and (options.weights or options.shape):
         return _for_photographs(spec, options)
     if options.weights or options.shape or options.settings != Settings() or options.freeze is not None:

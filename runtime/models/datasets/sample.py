@@ -10,7 +10,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.models.datasets import detect, folder, load_dataset
+from drlctl.runtime.models.datasets import folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import LABELS, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
@@ -57,7 +57,7 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
     if is_array_file(spec.dataset):
         return _sample_arrays(spec, Path(spec.dataset), most or SIZES)
     is_sound = spec.sampling_rate_hz > 0
-    if spec.labels == "data" and not is_sound and (spec.dataset in BUILT_IN or detect(Path(spec.dataset)) != "folder"):
+    if spec.labels == "data" and not is_sound and spec.dataset in BUILT_IN:
         dataset = load_dataset(spec.dataset)
         sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
         return dataset.classes, {part: _first(dataset.splits[part], size, spec) for part, size in sizes.items()}

@@ -5,7 +5,6 @@ from __future__ import annotations
 NETWORKS = frozenset(
     {
         "drlctl.runtime.models.networks.digits:digits_cnn",
-        "drlctl.runtime.models.networks.compact:activity_cnn",
         "drlctl.runtime.models.networks.compact:compact_cnn",
         "drlctl.runtime.models.networks.compact:compact_mlp",
         "drlctl.runtime.models.networks.efficientnet:efficientnet_lite",

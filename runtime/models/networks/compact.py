@@ -11,8 +11,8 @@ from torch import nn
 from drlctl.runtime.models.networks.pixels import PixelInput
 
 CHANNELS = 16
-GRID, TIME_GRID = 4, 8
-"""Sides of the grids to which feature maps are pooled.  After group normalisation, the mean over a whole picture has little information."""
+GRID = 4
+"""Side of the grid to which feature maps are pooled.  After group normalisation, the mean over a whole picture has little information."""
 
 
 def compact_cnn(*, channels: int = 1, num_classes: int = 10, width: float = 1.0, pool: int = 1, pixels: bool = True) -> nn.Module:
@@ -23,7 +23,7 @@ def compact_cnn(*, channels: int = 1, num_classes: int = 10, width: float = 1.0,
     """
     a, b, c = (max(1, round(CHANNELS * width * factor)) for factor in (1, 2, 4))
     coarser = (nn.AvgPool2d(pool),) if pool > 1 else ()
-    network = nn.Sequential(*coarser, _block(channels, a), _block(a, b), _block(b, c), *_classifier(c, (GRID, GRID), num_classes))
+    network = nn.Sequential(*coarser, _block(channels, a), _block(a, b), _block(b, c), *_classifier(c, num_classes))
     return PixelInput(network) if pixels else network
 
 
@@ -42,23 +42,9 @@ def compact_mlp(*, channels: int = 1, num_classes: int = 10, side: int = 8, hidd
     return PixelInput(network) if pixels else network
 
 
-def activity_cnn(*, num_classes: int = 5, width: float = 1.0) -> nn.Module:
-    """Convolutions over time for windows of six phone sensor channels, float32 [N, 1, 6, T]."""
-    a, b = (max(1, round(CHANNELS * width * factor)) for factor in (2, 4))
-    return nn.Sequential(
-        nn.Conv2d(1, a, (6, 9), (1, 2), (0, 4), bias=False),
-        _norm(a),
-        nn.ReLU(),
-        nn.Conv2d(a, b, (1, 9), (1, 2), (0, 4), bias=False),
-        _norm(b),
-        nn.ReLU(),
-        *_classifier(b, (1, TIME_GRID), num_classes),
-    )
-
-
 def _norm(channels: int) -> nn.GroupNorm:
     return nn.GroupNorm(4 if channels % 4 == 0 else 1, channels)
 
 
-def _classifier(channels: int, grid: tuple[int, int], num_classes: int) -> tuple[nn.Module, ...]:
-    return nn.AdaptiveAvgPool2d(grid), nn.Flatten(), nn.Linear(channels * grid[0] * grid[1], num_classes)
+def _classifier(channels: int, num_classes: int) -> tuple[nn.Module, ...]:
+    return nn.AdaptiveAvgPool2d(GRID), nn.Flatten(), nn.Linear(channels * GRID**2, num_classes)

@@ -194,6 +194,19 @@ def _untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any
 ZOO_VERSION = 1
 """Raise it if a change to networks, data, training or building changes a model of the zoo.  Hosts then build these models again."""
 
+
+def _specify_compact(name: str, factory: str, epochs: int = 0) -> ModelSpec:
+    """A small network for digits, from which training jobs start."""
+    return ModelSpec(
+        name=name,
+        factory=f"drlctl.runtime.models.networks.compact:{factory}",
+        input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"),
+        variants=("fp32",),
+        dataset="digits",
+        fit=FitSpec(epochs=epochs),
+    )
+
+
 ZOO: dict[str, ModelSpec] = {
     "digits-cnn": ModelSpec(
         name="digits-cnn",
@@ -205,13 +218,9 @@ ZOO: dict[str, ModelSpec] = {
         exit_weights=(0.3, 1.0, 1.0),
         cuts=tuple(f"network.stages.{number}" for number in range(7)),
     ),
-    "digits-mlp": ModelSpec(  # untrained, because the scenario train-and-serve trains it
-        name="digits-mlp",
-        factory="drlctl.runtime.models.networks.compact:compact_mlp",
-        input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"),
-        variants=("fp32",),
-        dataset="digits",
-    ),
+    "digits-compact": _specify_compact("digits-compact", "compact_cnn"),
+    "digits-mlp": _specify_compact("digits-mlp", "compact_mlp"),
+    "digits-pretrained": _specify_compact("digits-pretrained", "compact_cnn", epochs=2),
     "efficientnet-lite0": _untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
     "efficientnet-lite1": _untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
     "efficientnet-lite2": _untrained("efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2),

@@ -34,7 +34,7 @@ class ExampleSource:
     """A client's trainer in a centralised job. It has examples and no network."""
 
     def __init__(self, prepare: Prepare) -> None:
-        self._examples = load_job_data(prepare.job.data, prepare.job.facts).part(prepare.client)
+        self._examples = load_job_data(prepare.job).part(prepare.client)
         self.prepared = Prepared(job=prepare.job.name, num_examples=len(self._examples.labels))
 
     def pack(self, task: PackExamples) -> PackedExamples:
@@ -55,9 +55,11 @@ class CentralTrainer:
         self._folder = prepare.folder
         self._after_step = after_step
         self.network = make_server_network(prepare)
-        data = load_job_data(self._job.data, self._job.facts)
+        data = load_job_data(self._job)
         self._test = data.test
-        self._received = ReceivedExamples(data.test, len(data.classes), self._folder / "examples" if self._folder is not None else None)
+        self._received = ReceivedExamples(
+            data.test, len(self._job.data.classes), self._folder / "examples" if self._folder is not None else None
+        )
         self._steps: LocalTrainer | None = None
         self._clients: tuple[str, ...] = ()
         weights = flat.to_vector(self.network)

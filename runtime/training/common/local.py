@@ -25,7 +25,7 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig
 from drlctl.runtime.messages import FitJob, LocalSpec
-from drlctl.runtime.models.learn.train import Teacher, objective, set_training_mode
+from drlctl.runtime.models.learn.train import objective, set_training_mode
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
 from drlctl.runtime.training.common.optimiser import Optimiser
@@ -114,15 +114,12 @@ def _continue(kind: str) -> None:
 class LocalTrainer:
     """A client's network, examples and optimiser. For one thread. Leaves torch's global generator unchanged."""
 
-    def __init__(
-        self, network: nn.Module, examples: Examples, spec: LocalSpec, teacher: Teacher | None = None, hardware: Hardware = ONE_CORE
-    ) -> None:
+    def __init__(self, network: nn.Module, examples: Examples, spec: LocalSpec, hardware: Hardware = ONE_CORE) -> None:
         """The network must be on the device of `hardware`. The examples are not copied."""
         if not len(examples.labels):
             raise InvalidConfig("a client needs at least one example to train, got none; leave it out of the partition")
         self._network = network
         self._spec = spec
-        self._teacher = teacher
         self._hardware = hardware
         self._inputs = examples.array[:, 0]
         self._labels = examples.labels
@@ -213,7 +210,7 @@ class LocalTrainer:
         inputs, labels = (torch.from_numpy(values[index]).to(device) for values in (self._inputs, self._labels))
         with step_randomness(spec.seed, step, threads):
             self._optimiser.zero_grad()
-            loss = objective(self._network, inputs, labels, teacher=self._teacher)
+            loss = objective(self._network, inputs, labels)
             torch.autograd.backward(loss)
         return loss.item()
 

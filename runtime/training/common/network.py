@@ -23,9 +23,9 @@ from drlctl.runtime.messages import FitJob, ModelFacts
 from drlctl.runtime.models.learn.export import name_tensors
 from drlctl.runtime.models.learn.transfer import with_outputs
 from drlctl.runtime.models.networks.factories import make_network
-from drlctl.runtime.models.networks.pixels import WHITE, PixelInput
 from drlctl.runtime.pictures import PictureSpec
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.layers import freeze_lowest_layers
 from drlctl.runtime.training.common.probe import is_same_answer, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
 
@@ -37,16 +37,17 @@ LEAST_PROBABILITY = 1e-30
 
 def make_job_network(job: FitJob) -> nn.Module:
     """The job's network with meaningless weights. Raises InvalidModel, also if it is not that of the job's model."""
+    facts = job.model_facts
     network = make_network(job.network.factory, job.network.arguments, job.seed)
-    if job.facts is None:
-        return take_examples(network, None)
+    if job.frozen_layers:
+        freeze_lowest_layers(network, job.frozen_layers)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(job.seed)
-        fit_heads(network, job.facts.heads, len(job.data.classes), head_only=job.head_only)
-    if job.facts.layout and layout_of(network) != job.facts.layout:
+        fit_heads(network, facts.heads, len(job.data.classes), head_only=job.head_only)
+    if facts.layout and layout_of(network) != facts.layout:
         raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
-    network = return_logits(take_examples(network, job.facts), job.facts)
-    if job.facts.probe and not is_same_answer(probe_network(network, job.facts.input), job.facts.probe):
+    network = return_logits(take_examples(network, facts), facts)
+    if facts.probe and not is_same_answer(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
             f"{job.network.factory} has the same layers here as on the trainer's host, but gives other answers; copy its code from there"
         )
@@ -56,8 +57,7 @@ def make_job_network(job: FitJob) -> nn.Module:
 def make_server_network(prepare: Prepare) -> nn.Module:
     """The job's network with its first weights. Raises InvalidModel, and InvalidTensor for weights of another network."""
     network = make_job_network(prepare.job)
-    if prepare.job.facts is not None:
-        load_weights(network, *prepare.start_weights())
+    load_weights(network, *prepare.start_weights())
     return network
 
 
@@ -90,12 +90,10 @@ def layout_of(network: nn.Module) -> str:
     return hashlib.sha256(msgspec.json.encode(layout)).hexdigest()
 
 
-def take_examples(network: nn.Module, facts: ModelFacts | None) -> nn.Module:
-    """The same network, which now takes pictures as uint8 [N, C, H, W]. Without `facts`, it gets them as floats in 0..1."""
-    if facts is None and any(isinstance(module, PixelInput) for module in network.modules()):
-        return network
-    preprocess = _in_unit_range if facts is None else _preprocessing(facts)
-    keyword = facts.input_name if facts is not None else ""
+def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
+    """The same network, which now takes pictures as uint8 [N, C, H, W]."""
+    preprocess = _preprocessing(facts)
+    keyword = facts.input_name
 
     def convert(_module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         (batch,) = inputs
@@ -104,10 +102,6 @@ def take_examples(network: nn.Module, facts: ModelFacts | None) -> nn.Module:
 
     network.register_forward_pre_hook(convert, with_kwargs=True)
     return network
-
-
-def _in_unit_range(pixels: torch.Tensor) -> torch.Tensor:
-    return pixels.to(torch.float32) * (1 / WHITE)
 
 
 def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:

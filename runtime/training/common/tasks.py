@@ -60,7 +60,7 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     number: int = 0
     """Number of the start request at this node."""
     start: Payload = NO_PAYLOAD
-    """At the server of a job with a model, the tensors of the session's Weights."""
+    """At the server, the tensors of the session's Weights."""
     hardware: Hardware = ONE_CORE
 
     @property
@@ -70,8 +70,7 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
 
     def start_weights(self) -> tuple[np.ndarray, np.ndarray]:
         """The weights float32 [P] and the frozen values float32 [F] of the job's model. Raises InvalidTensor if they do not fit it."""
-        facts = self.job.facts
-        assert facts is not None
+        facts = self.job.model_facts
         vectors = read_vectors(self.start)
         if [vector.size for vector in vectors] != [facts.num_parameters, facts.num_frozen]:
             raise InvalidTensor(f"expected {facts.num_parameters} and {facts.num_frozen} finite weights of {self.job.model!r}")
@@ -86,7 +85,7 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     num_examples: int = 0
     num_parameters: int = 0
     weights: np.ndarray | None = None
-    """Initial weights, only at the server and at clients of a `local` job."""
+    """Initial weights, only at the server."""
     initial_loss: float | None = None
     """Loss of the untrained network on the test split, only at the server."""
     records: tuple[RoundRecord, ...] = ()
@@ -96,8 +95,6 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     tau: TauState | None = None
     base: np.ndarray | None = None
     """The pretrained weights that clients need, float32 [F]. Only at the server of a transfer-learning job."""
-    base_s: float = 0.0
-    """Duration of the base's training at the server."""
     base_digest: str = ""
     """Digest of the base that a client already has."""
     held: dict[str, Held] = msgspec.field(default_factory=dict)
@@ -105,12 +102,10 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     num_held_back: int = 0
     classes: bytes = b""
     hardware: str = ""
-    data_digest: str = ""
-    keeps_state: bool = False
     left_out: list[str] = msgspec.field(default_factory=list)
-    """These six are as in FitReady."""
+    """These four are as in FitReady."""
     first_weights: np.ndarray | None = None
-    """Those of the job's model, also after a restart. Only at the server of a job on the clients' own data."""
+    """Those of the job's model, also after a restart. Only at the server of a federated job."""
 
 
 class Save(TrainingTask, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
     FOLDER/CLASS/NAME.jpg or .wav    as in runtime/models/datasets/folder.py; its parts for validation and tests are held back
     FILE.npz                         arrays as in runtime/models/datasets/arrays.py
     dataset:package.module:factory   a torch Dataset of (input, label), if the node's operator has named it
-    `digits`, IDX and CIFAR files
+    `digits`
 
 Without given parts, a hash of an example's name or values decides whether it is held back. So it stays held back in later jobs.
 """
@@ -23,7 +23,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.factory import import_factory
 from drlctl.runtime.messages import DataSpec, ModelFacts
-from drlctl.runtime.models.datasets import check_exists, cifar, idx, load_dataset
+from drlctl.runtime.models.datasets import check_exists, load_dataset
 from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import Finder, describe_unused, list_files
@@ -39,34 +39,33 @@ class Labelled(NamedTuple):
     held_back: Examples
 
 
-def read_labelled(spec: DataSpec, facts: ModelFacts | None) -> Labelled:
-    """All examples of `spec.source`. Without `facts`, they are colour pictures of one size, as they are.
+def read_labelled(spec: DataSpec, facts: ModelFacts) -> Labelled:
+    """All examples of `spec.source`.
 
     Raises InvalidDataset for data that cannot be read, do not fit the model's input, or have a class that the job lacks.
     """
     if isinstance(spec.source, AllowedDataset):
         found = _of_dataset(spec.source.factory, spec, facts)
-    elif spec.source in BUILT_IN or cifar.matches(Path(spec.source)) or idx.matches(Path(spec.source)):
-        found = _of_known_format(spec)
+    elif spec.source in BUILT_IN:
+        found = _of_built_in(spec)
     elif is_array_file(spec.source):
         found = _of_arrays(Path(spec.source), spec)
     else:
         found = _of_folder(Path(spec.source), spec, facts)
     if not len(found.train.labels):
         raise InvalidDataset(f"{spec.source} has no examples to train on, beside {len(found.held_back.labels)} that are held back")
-    if facts is not None:
-        for part in found:
-            _check_input(part, facts, spec.source)
+    for part in found:
+        _check_input(part, facts, spec.source)
     return found
 
 
-def describe_left_out(spec: DataSpec, facts: ModelFacts | None) -> list[str]:
+def describe_left_out(spec: DataSpec, facts: ModelFacts) -> list[str]:
     """Lines about the files and folders of `spec.source` that a job does not read."""
     return describe_unused(Path(spec.source), _choose_finder(facts))
 
 
-def _choose_finder(facts: ModelFacts | None) -> Finder:
-    return find_sounds if facts is not None and facts.sampling_rate_hz else find_pictures
+def _choose_finder(facts: ModelFacts) -> Finder:
+    return find_sounds if facts.sampling_rate_hz else find_pictures
 
 
 def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
@@ -114,9 +113,7 @@ def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
         raise InvalidDataset(f"{source} has values that are infinite or NaN; remove these examples")
 
 
-def _framing(facts: ModelFacts | None) -> tuple[Mode, Frame | None]:
-    if facts is None:
-        return "RGB", None
+def _framing(facts: ModelFacts) -> tuple[Mode, Frame]:
     if facts.pictures is None:
         raise InvalidDataset(
             f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file, or, if it is"
@@ -130,7 +127,7 @@ def _framing(facts: ModelFacts | None) -> tuple[Mode, Frame | None]:
 # The formats
 
 
-def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts | None) -> Labelled:
+def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
     check_exists(folder)
     parts = list_files(folder, _choose_finder(facts))
     files = {file: name for part in parts.values() for file, name in part.items()}
@@ -141,7 +138,7 @@ def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts | None) -> Labell
         train = {file: name for file, name in files.items() if not _is_held_back(bytes(Path(name, file.name)), spec.held_back)}
     files = train | files  # those to train on come first, so that both parts are views of one array
     labels = job_labels(files.values(), spec.classes, folder)
-    if facts is not None and facts.sampling_rate_hz:
+    if facts.sampling_rate_hz:
         sounds = (read_samples(file, facts.sampling_rate_hz) for file in files)
         inputs = np.stack([fit_samples(sound, facts.input.shape, standardise=facts.standardises_sounds) for sound in sounds])
     else:
@@ -150,7 +147,7 @@ def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts | None) -> Labell
     return Labelled(examples.rows(slice(len(train))), examples.rows(slice(len(train), None)))
 
 
-def _of_known_format(spec: DataSpec) -> Labelled:
+def _of_built_in(spec: DataSpec) -> Labelled:
     dataset = load_dataset(spec.source)
     numbers = job_labels(dataset.classes, spec.classes, spec.source)
     train, test = (dataset.splits[part] for part in ("train", "test"))
@@ -169,7 +166,7 @@ def _of_arrays(file: Path, spec: DataSpec) -> Labelled:
     return _divided(examples, (_is_held_back(row.tobytes(), spec.held_back) for row in inputs))
 
 
-def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts | None) -> Labelled:
+def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
     """Each item is read once. Its index decides whether it is held back, because random changes may give it other values."""
     dataset = import_factory(factory)()
     items = (dataset[index] for index in range(len(dataset)))
@@ -183,12 +180,12 @@ def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts | None) -> Label
     return _divided(examples, (_is_held_back(str(index).encode(), spec.held_back) for index in range(len(inputs))))
 
 
-def _as_array(value: Any, facts: ModelFacts | None) -> np.ndarray:
+def _as_array(value: Any, facts: ModelFacts) -> np.ndarray:
     if not isinstance(value, Image.Image):
         return np.asarray(value)
     mode, frame = _framing(facts)
     picture = convert_picture(value, mode)
-    return channels_first(picture if frame is None else frame.fit(picture))
+    return channels_first(frame.fit(picture))
 
 
 def _numbered(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Partition a data set among clients: at random, by label (Dirichlet), or by subject."""
+"""Partition a data set among clients: at random, or by label (Dirichlet)."""
 
 from __future__ import annotations
 
@@ -40,13 +40,6 @@ def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random
         parts.append(np.concatenate([pool[rest - count : rest] for pool, rest, count in zip(pools, left, counts, strict=True)]))
         left = left - counts
     return _sorted(parts)
-
-
-def by_subject(labels: np.ndarray, subjects: np.ndarray) -> Partition:
-    """One client for each person, in the order of their numbers. Labels and subjects are [N]. Raises InvalidConfig."""
-    if labels.shape != subjects.shape or not labels.size:
-        raise InvalidConfig(f"labels and subjects must have the same length > 0, got {labels.shape} and {subjects.shape}")
-    return _sorted([np.flatnonzero(subjects == subject) for subject in np.unique(subjects)])
 
 
 def _draw_counts(quota: int, share: np.ndarray, left: np.ndarray, rng: np.random.Generator) -> np.ndarray:

@@ -23,7 +23,7 @@ class RedundantTrainer(ClientTrainer):
         super().__init__(prepare, after_step)
         client = prepare.client
         spec = self._job.stragglers
-        data = load_job_data(self._job.data, self._job.facts)
+        data = load_job_data(self._job)
         assert spec is not None
         num_clients = self._job.data.num_clients
         self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]

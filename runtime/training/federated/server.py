@@ -61,7 +61,6 @@ class FederatedServer(RoleBase):
         self._initial_loss = prepared.initial_loss
         self._rounds = self._make_rounds(clients, prepared.num_parameters)
         self._rounds.base = BaseModel.of(prepared.base) if prepared.base is not None else None
-        self._base_s = prepared.base_s
         self._controller = _controller(job)
         self._compares = job.tau.rule == "adaptive" and job.architecture != "hierarchical"  # edges do not forward gradients
         self._tau = prepared.tau or self._controller.start()
@@ -299,7 +298,6 @@ class FederatedServer(RoleBase):
             device_joules=sums.get("joules", 0.0),
             refused=collected.refused,
             raw_bytes=round(sums.get("raw_bytes", 0.0)),
-            base_s=self._base_s if not self._progress.num_rounds else 0.0,
             epsilon=result.epsilon,
             drift=result.drift,
             air=result.air,

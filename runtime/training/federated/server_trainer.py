@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.training.common.checkpoint import resumed
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, codec_seed
@@ -23,21 +23,19 @@ if TYPE_CHECKING:
 class ServerTrainer:
     """Aggregation at the server or at an edge. Only the server evaluates and writes checkpoints."""
 
-    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
+    def __init__(self, prepare: Prepare) -> None:
         job = prepare.job
         self._folder = prepare.folder
         self._tested: ServerNetwork | None = None
-        if job.data.is_own:
-            assert job.facts is not None
-            self.num_trained = job.facts.num_trained
-            """Values with gradients."""
-            self.prepared = _without_network(prepare, job.facts.num_parameters)
-        else:
+        self.num_trained = job.model_facts.num_trained
+        """Values with gradients."""
+        self.prepared = _take_first_weights(prepare, job.model_facts.num_parameters)
+        if self.prepared.weights is not None and not job.data.is_own:
             from drlctl.runtime.training.federated.server_network import ServerNetwork  # imports torch
 
-            self._tested = ServerNetwork(prepare, after_step)
-            self.num_trained = self._tested.num_trained
-            self.prepared = self._tested.prepared
+            self._tested = ServerNetwork(prepare)
+            _, loss = self._tested.evaluate(self.prepared.weights)
+            self.prepared = msgspec.structs.replace(self.prepared, initial_loss=loss)
         self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, codec_seed(prepare))
         self._aggregation = Aggregation(job, self.prepared.num_parameters, prepare.role, self.num_trained)
         if self._folder is not None and prepare.role == "root":
@@ -77,7 +75,7 @@ class ServerTrainer:
         return Saved(job=task.job)
 
 
-def _without_network(prepare: Prepare, num_parameters: int) -> Prepared:
+def _take_first_weights(prepare: Prepare, num_parameters: int) -> Prepared:
     if prepare.role != "root":
         return Prepared(job=prepare.job.name, num_parameters=num_parameters)
     weights, frozen = prepare.start_weights()

@@ -25,7 +25,6 @@ from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
 from drlctl.runtime.training.transfer.features import Features, separable_head
 from drlctl.runtime.training.transfer.received import ReceivedBase
-from drlctl.runtime.training.transfer.transferred import Transferred
 from drlctl.runtime.transport.codecs.payload import unpack
 
 LOCAL_NAME = "local.safetensors"
@@ -42,12 +41,8 @@ class ClientTrainer:
         self._after_step = after_step
         self._hardware = prepare.hardware
         network = make_job_network(job).to(prepare.hardware.device)
-        self._base = ReceivedBase(flat.frozen(network) if job.facts is not None else [])
-        self._teacher = None
-        if job.transfer is not None:
-            self._base = transferred = Transferred(job, job.transfer, network)
-            self._teacher = transferred.teacher
-        data = load_job_data(job.data, job.facts)
+        self._base = ReceivedBase(flat.frozen(network))
+        data = load_job_data(job)
         train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
@@ -70,12 +65,12 @@ class ClientTrainer:
             num_examples=self._local.num_examples,
             base_digest=self._base.digest,
             num_held_back=len(self._held_back.labels),
-            classes=np.packbits(np.isin(range(len(data.classes)), train.labels)).tobytes() if job.data.is_own else b"",
-            left_out=describe_left_out(job.data, job.facts) if job.data.is_own else [],
+            classes=np.packbits(np.isin(range(len(job.data.classes)), train.labels)).tobytes() if job.data.is_own else b"",
+            left_out=describe_left_out(job.data, job.model_facts) if job.data.is_own else [],
         )
 
     def _make_local(self, examples: Examples, part: int) -> LocalTrainer:
-        return LocalTrainer(self._network, examples, spec_of_client(self._job, part), self._teacher, self._hardware)
+        return LocalTrainer(self._network, examples, spec_of_client(self._job, part), self._hardware)
 
     def _restore(self, folder: Path) -> None:
         self._codec.restore(folder)
@@ -107,7 +102,7 @@ class ClientTrainer:
         written = self._write(result.update, gradient, task)
         if self._folder is not None:
             self._codec.save(self._folder)
-        if self._folder is not None and (self._job.facts is None or self._job.local.momentum):  # a model may have 100 MB
+        if self._folder is not None and (self._job.local.momentum or not self._job.data.is_own):  # a model may have 100 MB
             write_atomically(self._folder / LOCAL_NAME, self._local.save())
         header = UpdateHeader(
             client=self._node,
@@ -160,11 +155,11 @@ class ClientTrainer:
 
     def _compare(self, first_weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> np.ndarray:
         """The Outcomes of each class, int64 [C, 4]. Raises InvalidInput if this client has not measured the job's last weights."""
-        if task.num_rounds not in self._logits or self._job.facts is None:
+        if task.num_rounds not in self._logits:
             raise InvalidInput("it has not measured the last weights")
         flat.from_vector(self._network, first_weights)
         old = compute_logits(self._network, self._held_back, after)
-        return count_outcomes(old, self._logits[task.num_rounds], self._held_back.labels, self._job.facts.new_classes)
+        return count_outcomes(old, self._logits[task.num_rounds], self._held_back.labels, self._job.model_facts.new_classes)
 
     def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
         return LocalDone(job=task.job, round=task.round, outcomes=outcomes.tolist())

@@ -1,7 +1,7 @@
 """The observer of gossip learning: sends all peers the same initial weights, measures them, and keeps the records.
 
 It forwards messages between peers, but does not average their weights. A peer that joins late starts from the mean
-of the last known weights. In a `local` job, each client starts from its own weights.
+of the last known weights. The first weights of a `local` job do not count as its traffic, because a device has the model that it serves.
 """
 
 from __future__ import annotations
@@ -134,7 +134,6 @@ class GossipObserver(RoleBase):
         return self._hand_out(name)
 
     def _hand_out(self, name: str) -> Instruction:
-        alone = self._job.architecture == "local"
         mean = self.weights
         weights, number = (self._start, 0) if mean is None else (mean, self._progress.num_rounds)
         message = Round(
@@ -145,12 +144,13 @@ class GossipObserver(RoleBase):
             tau=self._job.tau.tau,
             reply_within_s=self._job.round_deadline_s,
         )
-        return self._send(name, message, Payload() if alone else pack_weights([weights]))
+        return self._send(name, message, pack_weights([weights]))
 
     def _send(self, name: str, message: Round | Gossip, payload: Payload) -> Instruction:
-        """Send a message to a peer, and count its bytes if it has weights."""
+        """Send a message to a peer, and count its bytes."""
         sent = self._ports.down(self._peers[name], message, payload)
-        self._sent_bytes += sent.num_bytes if payload.frames else 0
+        if self._job.architecture != "local":
+            self._sent_bytes += sent.num_bytes
         return sent.send
 
     def _on_state(self, event: Received, state: PeerState) -> list[Instruction]:

@@ -2,7 +2,7 @@
 
     Join ──Round (initial weights)──► GossipSteps ──► GossipDone ──► Gossip to a peer, PeerState to the observer ──► next
 
-No peer waits for another. The nodes above only forward messages. In a `local` job, a peer starts from its own weights and sends messages
+No peer waits for another. The nodes above only forward messages. In a `local` job, a peer sends messages
 only to the observer.
 Source: Blot et al., "Gossip training for deep learning", 2016, algorithm 1 (GoSGD); on a ring, each peer sends to the next one.
 """
@@ -36,7 +36,6 @@ class GossipPeer(RoleBase):
         self._index = peers.index(ports.name)
         self._num_parameters = prepared.num_parameters
         self._num_examples = prepared.num_examples
-        self._own = prepared.weights
         self._rng = np.random.default_rng([job.seed, self._index])
         self._state: GossipState | None = None
         self._waiting: list[GossipState] = []
@@ -100,8 +99,9 @@ class GossipPeer(RoleBase):
 
     def _on_round(self, event: Received, message: Round) -> list[Instruction]:
         out = self._ports.acknowledge(event)
-        vector = self._own if self._own is not None else read_vector(event.payload, self._num_parameters)
-        self._received_bytes += event.num_bytes if self._own is None else 0
+        vector = read_vector(event.payload, self._num_parameters)
+        if self._job.architecture != "local":
+            self._received_bytes += event.num_bytes
         if self._state is not None or vector is None:
             return out
         self._state = start_gossip(vector, len(self._peers))

@@ -25,11 +25,8 @@ class PeerTrainer:
         network = make_job_network(job)
         self._prepare = prepare
         self._after_step = after_step
-        self._local = LocalTrainer(network, load_job_data(job.data, job.facts).part(prepare.client), spec_of_client(job, prepare.client))
-        own = flat.to_vector(network) if job.architecture == "local" else None
-        self.prepared = Prepared(
-            job=job.name, num_parameters=flat.num_elements(network), num_examples=self._local.num_examples, weights=own
-        )
+        self._local = LocalTrainer(network, load_job_data(job).part(prepare.client), spec_of_client(job, prepare.client))
+        self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(network), num_examples=self._local.num_examples)
 
     def time_step(self) -> float:
         """Duration of a local step, measured without changing the weights."""
@@ -55,7 +52,7 @@ class ObserverTrainer:
         job = prepare.job
         self._is_local = job.architecture == "local"
         self._network = make_server_network(prepare)
-        self._test = load_job_data(job.data, job.facts).test
+        self._test = load_job_data(job).test
         self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(self._network), weights=flat.to_vector(self._network))
 
     def assess(self, task: Assess) -> Assessed:

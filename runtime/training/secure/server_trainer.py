@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregated, Decode, Decoded
 from drlctl.runtime.training.secure.masker import PLACES, UNIT, count_masked, read_masked, unmasked_mean
@@ -15,8 +15,8 @@ from drlctl.runtime.training.secure.tasks import Unmask
 class UnmaskingTrainer(ServerTrainer):
     """The server's trainer, which sees only the sum of the updates."""
 
-    def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
-        super().__init__(prepare, after_step)
+    def __init__(self, prepare: Prepare) -> None:
+        super().__init__(prepare)
         self._sizes = count_masked(prepare.job, self.prepared.num_parameters, self.num_trained)
 
     def decode(self, task: Decode) -> Decoded:

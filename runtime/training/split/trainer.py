@@ -84,11 +84,11 @@ class SplitDevice:
         job = prepare.job
         self._job = job
         self._after_step = after_step
-        examples = load_job_data(job.data, job.facts).part(prepare.client)
+        examples = load_job_data(job).part(prepare.client)
         self._images = examples.array[:, 0]
         self._labels = examples.labels
         self._spec = spec_of_client(job, prepare.client)
-        self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.facts)
+        self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.model_facts)
         self._half = SplitHalf(self._front, self._spec, _path(prepare.folder, prepare.node))
         self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
 

@@ -1,1 +1,1 @@
-"""Transfer learning and distillation from a pretrained network, the base."""
+"""Transfer learning: the frozen layers of a trained model, which are called its base."""

@@ -16,9 +16,9 @@ from drlctl.runtime.training.common.network import device_of, evaluation_batches
 
 def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
     """The head if the job trains nothing else, and if its result is the network's answer; otherwise None."""
-    if job.facts is None or not job.head_only or len(job.facts.heads) != 1:
+    if not job.head_only or len(job.model_facts.heads) != 1:
         return None
-    head = network.get_submodule(job.facts.heads[0])
+    head = network.get_submodule(job.model_facts.heads[0])
     if not isinstance(head, nn.Linear) or flat.num_elements(head) != flat.num_elements(network):
         return None
     answer, inputs = _run(network, head, examples.array[:1, 0])

@@ -13,7 +13,8 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import read_array
 from drlctl.runtime.training.transfer.base_model import digest_of
-from drlctl.runtime.training.transfer.pretraining import BASE_NAME
+
+BASE_NAME = "base.safetensors"
 
 
 class ReceivedBase:

@@ -12,7 +12,7 @@ import pytest
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.features.job import JOB_FIELDS
-from drlctl.envs.job_config import JobConfig, beside
+from drlctl.envs.job_config import JobConfig
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.make import catalogued, shipped_profile
@@ -20,7 +20,7 @@ from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Outcome, TauSpec
+from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.jobs import measured
 from tests.envs.simulation.compiled.test_job import JOB
@@ -29,7 +29,6 @@ pytestmark = pytest.mark.live
 
 FIT = FitJob(
     name="beside",
-    network=NetworkSpec(arguments={"width": 0.5}),
     data=DataSpec(num_clients=2),
     local=LocalSpec(learning_rate=0.05, momentum=0.0),
     tau=TauSpec(tau=1),
@@ -101,7 +100,7 @@ def test_every_episode_begins_the_job_anew(system: LiveSystem) -> None:
     assert {record.tau for record in system.job.records} == {2}
     assert system.job.report.num_steps == 2 * system.job.report.num_rounds >= 4
     system.job.end()
-    bad = LiveJob(msgspec.structs.replace(beside(FIT), name="bad", compressor="zip"), system.job.places)
+    bad = LiveJob(msgspec.structs.replace(system.job.config, name="bad", compressor="zip"), system.job.places, start=system.job.start)
     with bad, pytest.raises(SystemFailure, match="unknown compressor 'zip'"):
         bad.begin(1)
     system.job.begin(78)  # the nodes accept another job

@@ -9,6 +9,7 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
+from tests.runtime.training.facts import add_facts, draw_first_weights
 
 
 @contextlib.contextmanager
@@ -20,7 +21,8 @@ def open_session(cluster: RunningNodes, job: FitJob) -> Iterator[FitSession]:
     devices = [name for name in cluster.upstreams if name not in cluster.upstreams.values()]
     left_out = devices[job.data.num_clients :]
     upstreams = {name: above for name, above in cluster.upstreams.items() if name not in left_out}
-    with FitSession(job, assign_roles(job, upstreams, cluster.addresses)) as session:
+    job = add_facts(job)
+    with FitSession(job, assign_roles(job, upstreams, cluster.addresses), start=draw_first_weights(job)) as session:
         try:
             yield session
         finally:

@@ -14,7 +14,7 @@ import pytest
 from torch import nn
 
 from drlctl.runtime.errors import NotAllowed
-from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, TransferSpec
+from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec
 from drlctl.runtime.models import networks
 from drlctl.runtime.models.networks import NETWORKS
 from drlctl.runtime.models.networks.factories import find_factory
@@ -59,44 +59,31 @@ def access(tmp_path: Path) -> TrainingAccess:
     "name", ["os:mkdir", "drlctl.runtime.node.launch:Process", "drlctl.runtime.models.networks.cells:cell_network", "mine:network2", ""]
 )
 def test_networks_are_allowed_by_their_full_names(access: TrainingAccess, name: str) -> None:
-    """For the job and for its pretrained network."""
-    for job in (
-        FitJob(network=NetworkSpec(factory=name)),
-        FitJob(transfer=TransferSpec(network=NetworkSpec(factory=name), checkpoint="x")),
-    ):
-        with pytest.raises(NotAllowed, match="--allow-network"):
-            access.resolve(job)
+    with pytest.raises(NotAllowed, match="--allow-network"):
+        access.resolve(FitJob(network=NetworkSpec(factory=name)))
 
 
 @pytest.mark.parametrize("name", ["..", "../outside", "earlier/../../outside", "/etc", "link", "link/x", "loop", ".", "a\0b"])
 def test_state_is_below_its_folder(access: TrainingAccess, name: str) -> None:
     """For reading and writing."""
-    for job in (FitJob(folder=name), FitJob(transfer=TransferSpec(checkpoint=name))):
-        with pytest.raises(NotAllowed, match="--state-dir"):
-            access.resolve(job)
+    with pytest.raises(NotAllowed, match="--state-dir"):
+        access.resolve(FitJob(folder=name))
 
 
-@pytest.mark.parametrize("name", ["..", "/etc", "sensors:/etc/passwd", "cifar/..", "earlier", ""])
+@pytest.mark.parametrize("name", ["..", "/etc", "cifar/..", "earlier", ""])
 def test_data_sets_are_known_by_name(access: TrainingAccess, name: str) -> None:
     """Names are never used as paths."""
-    base = TransferSpec(data=DataSpec(source=name))
-    for job in (FitJob(data=DataSpec(source=name)), FitJob(transfer=base)):
-        with pytest.raises(NotAllowed, match="--data"):
-            access.resolve(job)
+    with pytest.raises(NotAllowed, match="--data"):
+        access.resolve(FitJob(data=DataSpec(source=name)))
 
 
 def test_names_become_the_paths_of_this_node(access: TrainingAccess) -> None:
-    """Allowed data sets and checkpoints, and files below the state folder. The rest of the job is unchanged."""
-    transfer = TransferSpec(checkpoint="base", network=NetworkSpec(factory="mine:network"))
-    job = FitJob(data=DataSpec(source="cifar"), folder="new", transfer=transfer, rounds=7)
+    """Allowed data sets, and files below the state folder. The rest of the job is unchanged."""
+    job = FitJob(data=DataSpec(source="cifar"), folder="new", rounds=7)
     resolved = access.resolve(job)
     state = Path(access.state_dir).resolve()
     assert (resolved.data.source, resolved.folder) == ("/data/cifar-10", str(state / "new"))
-    assert resolved.transfer == msgspec.structs.replace(transfer, checkpoint="/runs/base")
-    assert msgspec.structs.replace(resolved, data=job.data, folder=job.folder, transfer=transfer) == job
-    found = access.resolve(FitJob(transfer=TransferSpec(checkpoint="earlier"))).transfer
-    assert found is not None
-    assert found.checkpoint == str(state / "earlier")
+    assert msgspec.structs.replace(resolved, data=job.data, folder=job.folder) == job
 
 
 def test_without_settings_there_are_the_projects_networks_and_digits() -> None:
@@ -108,12 +95,11 @@ def test_without_settings_there_are_the_projects_networks_and_digits() -> None:
 
 def test_nodes_that_are_started_for_jobs_allow_these_and_no_others() -> None:
     """The name of each path is the path itself."""
-    base = TransferSpec(checkpoint="../runs/old", network=NetworkSpec(factory="mine:base"))
-    jobs = (FitJob(data=DataSpec(source="sensors:a.zip")), FitJob(network=NetworkSpec(factory="mine:network"), transfer=base))
+    jobs = (FitJob(data=DataSpec(source="a.npz")), FitJob(network=NetworkSpec(factory="mine:network")))
     access = access_for(jobs)
     assert [access.resolve(job) for job in jobs] == list(jobs)
-    assert access.networks == ("mine:base", "mine:network")
-    assert set(access.data) == {"digits", "sensors:a.zip", "../runs/old"}
+    assert access.networks == ("mine:network",)
+    assert set(access.data) == {"digits", "a.npz"}
 
 
 @pytest.mark.slow

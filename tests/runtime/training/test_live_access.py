@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.messages import DataSpec, Failure, FitJob, FitStart, NetworkSpec, TransferSpec
+from drlctl.runtime.messages import DataSpec, Failure, FitJob, FitStart, NetworkSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -24,11 +24,9 @@ def test_every_node_refuses_what_its_operator_has_not_allowed(cluster: RunningNo
         NetworkSpec(factory="drlctl.runtime.node.launch:Process", arguments={"argv": ["mkdir", str(made)], "name": "stranger"}),
     )
     jobs = {
-        "--allow-network": [FitJob(network=network) for network in networks]
-        + [FitJob(transfer=TransferSpec(network=network, checkpoint="x")) for network in networks],
-        "--data": [FitJob(data=DataSpec(source=path)) for path in (*outside, f"sensors:{made}")]
-        + [FitJob(transfer=TransferSpec(data=DataSpec(source=path))) for path in outside],
-        "--state-dir": [FitJob(folder=path) for path in outside] + [FitJob(transfer=TransferSpec(checkpoint=path)) for path in outside],
+        "--allow-network": [FitJob(network=network) for network in networks],
+        "--data": [FitJob(data=DataSpec(source=path)) for path in outside],
+        "--state-dir": [FitJob(folder=path) for path in outside],
     }
     with Context() as context:
         for name, address in cluster.addresses.items():

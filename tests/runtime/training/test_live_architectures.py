@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, TauSpec, TransferSpec
+from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
+from tests.runtime.training.facts import add_facts, draw_first_weights
 from tests.runtime.training.live import open_session
 
 pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
@@ -40,8 +41,9 @@ def run(cluster: RunningNodes, job: FitJob) -> FitReport:
 
 def check_weights(job: FitJob, state_dir: Path) -> None:
     """Compare the server's saved weights with those of the same number of steps in this process."""
+    job = add_facts(job)
     network = make_job_network(job)
-    LocalTrainer(network, load_job_data(job.data).part(0), job.local).run(flat.to_vector(network), job.rounds * job.tau.tau)
+    LocalTrainer(network, load_job_data(job).part(0), job.local).run(flat.to_vector(network), job.rounds * job.tau.tau)
     (path,) = (state_dir / job.folder / "cloud").glob("*.state.safetensors")
     np.testing.assert_allclose(load_file(path)["weights"], flat.to_vector(network), atol=1e-5)
 
@@ -63,18 +65,16 @@ def test_split_training_is_training(cluster: RunningNodes, state_dir: Path) -> N
 
 @pytest.mark.slow
 def test_a_frozen_base_crosses_the_links_once(cluster: RunningNodes, state_dir: Path) -> None:
-    """The server trains it before the first round. Later rounds send fewer bytes than the whole network, in both directions."""
-    transfer = TransferSpec(frozen=2, num_steps=5)
-    data = DataSpec(num_clients=1, root_fraction=0.2, examples_per_client=64)
+    """Later rounds send fewer bytes than the whole network, in both directions."""
+    data = DataSpec(num_clients=1, examples_per_client=64)
     network = NetworkSpec(arguments={"width": 0.5})
-    job = msgspec.structs.replace(JOB, transfer=transfer, data=data, network=network, folder="base")
+    job = msgspec.structs.replace(JOB, frozen_layers=2, data=data, network=network, folder="base")
     report = run(cluster, job)
     first, second, third = report.records
-    whole = 4 * flat.num_elements(make_job_network(job))
+    whole = sum(part.nbytes for part in draw_first_weights(add_facts(job)))
     assert first.down_bytes[0] > whole > second.down_bytes[0] == third.down_bytes[0]
     assert first.up_bytes[0] < whole
-    assert first.base_s > 0 == second.base_s
-    assert [path.parent.name for path in sorted((state_dir / "base").glob("*/base.safetensors"))] == ["cloud", "device"]
+    assert [path.parent.name for path in sorted((state_dir / "base").glob("*/base.safetensors"))] == ["device"]
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_centralised_training_is_training(cluster: RunningNodes, state_dir: Path
     job = msgspec.structs.replace(JOB, architecture="centralised", folder="centralised")
     report = run(cluster, job)
     check_weights(job, state_dir)
-    examples = load_job_data(job.data).part(0)
+    examples = load_job_data(add_facts(job)).part(0)
     assert [record.raw_bytes for record in report.records] == [examples.images.nbytes + examples.labels.nbytes, 0, 0]
     assert report.records[0].up_bytes[0] > report.records[0].raw_bytes
     assert report.records[0].device_joules + report.records[1].device_joules > 0

@@ -31,11 +31,10 @@ MASKED = msgspec.structs.replace(JOB, secure_aggregation=True, compressor="ident
 
 
 def test_what_no_node_can_do_is_refused_with_its_reason(cluster: RunningNodes) -> None:
-    """A factory that is not allowed, an unknown compressor, and data that cannot be partitioned."""
+    """An unknown compressor, and unknown data."""
     for changes, reason in (
-        ({"network": NetworkSpec(factory="nowhere:nothing")}, "may not build the network 'nowhere:nothing'"),
         ({"compressor": "zip"}, "unknown compressor 'zip'"),
-        ({"data": DataSpec(num_clients=3, partition="subject")}, "only phone-sensor archives"),
+        ({"data": DataSpec(num_clients=3, source="mine")}, "no data set named 'mine'"),
     ):
         job = msgspec.structs.replace(JOB, name=f"bad-{reason[:4]}", **changes)
         with open_session(cluster, job) as session, pytest.raises(InvalidInput, match=reason):

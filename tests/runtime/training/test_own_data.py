@@ -23,6 +23,7 @@ from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.common import parts
+from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.common.minibatches import minibatch, step_seed
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Hardware, Prepare
@@ -62,6 +63,7 @@ def shops(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]
     [
         {},
         {"head_only": True},
+        {"frozen_layers": 1},
         {"head_only": True, "architecture": "hierarchical", "edge_rounds": 2},
         {"head_only": True, "secure_aggregation": True, "target_accuracy": 1.1},
         {"compressor": "qsgd8", "aggregator": "median"},
@@ -90,8 +92,8 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
     assert after["device-0"].loss < plain_answers(load_file(tmp_path / "first"), shops["device-0"])[1]
     assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
     added = own_network(find_spec("shades")).state_dict()
-    assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.head_only
-    assert torch.equal(state["body.1.running_mean"], added["body.1.running_mean"]) == job.head_only
+    assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.freezes_layers
+    assert torch.equal(state["body.1.running_mean"], added["body.1.running_mean"]) == job.freezes_layers
 
 
 @pytest.mark.parametrize("optimiser", ["sgd", "adamw"])
@@ -279,3 +281,12 @@ def test_another_device_gives_the_same_weights(
     assert job.facts is not None
     trained = slice(job.facts.num_trained)  # lazy tensors keep no running statistics
     np.testing.assert_allclose(nodes.weights[trained], on_cpu.weights[trained], atol=1e-4)
+
+
+def test_a_local_job_starts_from_the_weights_of_its_model(shops: dict[str, Path], tmp_path: Path) -> None:
+    data = replace(OWN, source=str(shops["device-0"]), partition="iid")
+    job, start = job_of_model(replace(JOB, architecture="local", data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
+    with wires(replace(job, folder=str(tmp_path / "j")), start=start) as nodes:
+        assert nodes.run().phase == "done"
+    trained = slice(job.model_facts.num_trained)
+    np.testing.assert_allclose(read_trained(tmp_path / "j/device-1")[trained], start[0][trained], atol=1e-6)

@@ -10,7 +10,8 @@ import pytest
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training import worker
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.common.tasks import Prepared
+from tests.runtime.training.facts import make_prepare
 
 
 @pytest.mark.slow
@@ -20,7 +21,7 @@ def test_a_network_that_no_transfer_can_carry_is_refused_at_the_start(role: str,
     monkeypatch.setattr(worker, "MAX_WEIGHTS_BYTES", 1000)
     done = threading.Event()
     with contextlib.closing(worker.TrainingWorker(done.set, lambda: 0.0, TrainingAccess())) as trainer:
-        trainer.submit(Prepare(job=FitJob(), role=role, node="n", client=0, slowdown=1.0))
+        trainer.submit(make_prepare(job=FitJob(), role=role, node="n", client=0, slowdown=1.0))
         assert done.wait(60.0)
         (prepared,) = trainer.done
     assert isinstance(prepared, Prepared)

@@ -26,6 +26,7 @@ from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
+from tests.runtime.training.facts import add_facts, draw_first_weights
 
 SESSION = b"session"
 TIERS = {"cloud": "cloud", "edge": "edge"}
@@ -49,7 +50,7 @@ def make_job(architecture: str, num_clients: int = 1, **changes: object) -> FitJ
         round_deadline_s=1000.0,
         evaluate_every=100,
     )
-    return msgspec.structs.replace(job, **changes)
+    return add_facts(msgspec.structs.replace(job, **changes))
 
 
 @dataclass
@@ -75,7 +76,7 @@ class Wires:
     ) -> None:
         """`start`: the first weights of the job's model. `own`: device -> its own data."""
         self.job, self.fate, self.at_s = job, fate, 0.0
-        self._start, self._own = start, own or {}
+        self._start, self._own = start or draw_first_weights(job), own or {}
         state = Path(job.folder)
         self._access = access_for([job], state.parent)
         sent = msgspec.structs.replace(job, folder=state.name)
@@ -146,7 +147,7 @@ class Wires:
         own = {self.job.data.source: str(self._own[node.name])} if node.name in self._own else self._access.data
         node.worker = TrainingWorker(node.finished.set, lambda: 0.0, msgspec.structs.replace(self._access, data=own))
         self.hand(node.name, SESSION, node.start)
-        if self._start and not node.above:
+        if not node.above:
             self._receive(node.name, SESSION, list(map(bytes, to_frames(Weights(request_id=1, job=self.job.name), self._start))))
 
     def _deliver(self, source: str, target: str, frames: list[bytes]) -> None:

@@ -14,7 +14,21 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.messages import DataSpec, FitJob, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec, Tier, UpdateHeader
+from drlctl.runtime.messages import (
+    DataSpec,
+    FitJob,
+    FitReport,
+    FitStart,
+    LocalSpec,
+    Message,
+    ModelFacts,
+    NetworkSpec,
+    TauSpec,
+    TensorSpec,
+    Tier,
+    UpdateHeader,
+    Weights,
+)
 from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.gradient_code import encoding
 from drlctl.runtime.training.common.checkpoint import resumed
@@ -42,13 +56,14 @@ from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered,
 from drlctl.runtime.training.transfer.base_model import digest_of
 from drlctl.runtime.training.worker import failed_result
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
-from drlctl.runtime.transport.frames import num_bytes, seal, unseal
+from drlctl.runtime.transport.frames import num_bytes, seal, to_frames, unseal
 
 LINK_S = 0.01
 STEP_S = 0.1
 SIZE = 3
 BASE = np.arange(200, dtype=np.float32)
 """What clients need of a base, where the job transfers."""
+FROZEN = ModelFacts(version="", input=TensorSpec(shape=(1,), dtype="uint8"), num_frozen=BASE.size)
 SESSION = b"session"
 
 
@@ -161,11 +176,11 @@ class Node(Ports):
                 num_examples = examples(task.client) if task.client >= 0 else 0
                 prepared = Prepared(job=given.name, number=task.number, num_parameters=SIZE, num_examples=num_examples)
                 prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
-                if task.role not in {"root", "observer"} and given.architecture != "local":
+                if task.role not in {"root", "observer"}:
                     return prepared
                 prepared = msgspec.structs.replace(prepared, initial_loss=self.world.test_loss(np.zeros(SIZE)))
-                base = BASE if given.transfer is not None else None
-                prepared = msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base, base_s=1.5)
+                base = BASE if given.clients_need_base else None
+                prepared = msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base)
                 if task.role != "root" or self.folder is None:
                     return prepared
                 self.server.restore(self.folder)
@@ -174,7 +189,7 @@ class Node(Ports):
                 assert self.exchange is not None
                 start, *base = unpack(task.weights).tensors
                 self.base_digest = digest_of(base[0]) if base else self.base_digest
-                if self.world.job.transfer is not None and not self.base_digest:
+                if self.world.job.clients_need_base and not self.base_digest:
                     return LocalDone(job=task.job, round=task.round, error="no base")
                 part = (self.client + task.copy) % self.world.job.data.num_clients
                 update = self._update(start, task.tau, part)
@@ -275,6 +290,8 @@ class World:
             place = places[name]
             message = FitStart(request_id=1, job=self.job, role=place.role, clients=place.clients, client=place.client)
             self.deliver(SESSION.decode(), name, "down", seal(message, Payload()))
+            if self.job.facts is not None and place.role == "root":
+                self.deliver(SESSION.decode(), name, "down", to_frames(Weights(request_id=1, job=self.job.name), [BASE[:SIZE], BASE]))
 
     def kill(self, name: str) -> None:
         """End a node's process. Its state is lost."""

@@ -16,10 +16,10 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import JOBS_NAME, create_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidInput, PeerLost, SystemFailure
-from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord, TransferSpec
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidInput, InvalidModel, PeerLost, SystemFailure
+from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord
 from drlctl.runtime.node.launch import Process, RunningNodes
-from drlctl.workflows.jobs.fit_checks import check_jobs
+from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.fitting import fit, how_to_go_on, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
 from tests.drlctl.conftest import RunHere
@@ -34,7 +34,6 @@ rounds = 2
 local = { learning_rate = 0.05 }
 tau = { tau = 2 }
 data = { num_clients = 1 }
-network = { arguments = { width = 0.25 } }
 """
 
 
@@ -62,12 +61,11 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
     for options, code, message in (
         (("--architecture", "star"), 78, "Invalid enum value 'star'"),
         (("--tau", "often"), 2, "tau is a number of local steps or 'adaptive'"),
-        (("--architecture", "gossip", "--set=fit.transfer.checkpoint=base"), 78, "'gossip' has no knowledge transfer"),
+        (("--architecture", "gossip", "--freeze=1"), 78, "'gossip' has no frozen layers"),
         (("--set=fit.secure_aggregation=true", "--set=fit.aggregator=krum"), 78, "aggregator 'krum' compares single updates"),
         (("--clients", "4", "--set=fit.stragglers.tolerated=4"), 78, "a round needs an answer; got 4 of 4"),
-        (("--set=fit.stragglers.rule=coded", "--set=fit.data.partition=subject"), 78, "these data are private: they may not be copied"),
+        (("--set=fit.stragglers.rule=coded", "--set=fit.data.private=true"), 78, "these data are private: they may not be copied"),
         (("--set=fit.air.snr_db=10", "--set=fit.aggregator=median"), 78, "over the air the server gets only a sum"),
-        (("--set=fit.transfer.frozen=2",), 78, "a base needs transfer.checkpoint"),
         (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),
         (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
         (("--client", "shop"), 2, "leave out --client"),
@@ -83,30 +81,16 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (FitJob(compressor="zip"), InvalidConfig, "unknown compressor 'zip'"),
         (FitJob(aggregator="sum"), InvalidConfig, "unknown aggregator 'sum'"),
         (FitJob(data=DataSpec(source="/nowhere")), InvalidDataset, "no data set '/nowhere'"),
-        (FitJob(data=DataSpec(source="sensors:/nowhere")), InvalidDataset, "cannot read the archive /nowhere"),
-        (FitJob(data=DataSpec(partition="subject")), InvalidConfig, "only phone-sensor archives"),
-        (FitJob(transfer=TransferSpec(checkpoint="/nowhere")), InvalidConfig, "no pretrained network at '/nowhere'"),
+        (FitJob(architecture="split", cut=6), InvalidConfig, "cut must be in 1..5 for this network, got 6"),
+        (FitJob(model="digits-pretrained", frozen_layers=4), InvalidModel, "leave nothing to train"),
+        (FitJob(head_only=True), InvalidModel, "has random weights"),
+        (FitJob(network=NetworkSpec(factory="os:mkdir")), InvalidConfig, "name it as fit.model"),
     ],
 )
 def test_unknown_names_are_refused_before_nodes_start(job: FitJob, kind: type[DrlctlError], message: str) -> None:
     """Unknown names and missing files are refused before nodes start."""
     with pytest.raises(kind, match=message):
-        check_jobs((FitJob(), job))
-
-
-@pytest.mark.parametrize(
-    ("job", "message"),
-    [
-        (FitJob(architecture="split", cut=6), "cut must be in 1..5 for this network, got 6"),
-        (FitJob(data=DataSpec(root_fraction=0.2), transfer=TransferSpec(frozen=9)), "9 layers"),
-        (FitJob(architecture="split", cut=1, network=NetworkSpec(factory="nowhere:nothing")), "cannot import 'nowhere'"),
-    ],
-)
-def test_missing_stages_are_refused_before_nodes_start(job: FitJob, message: str) -> None:
-    """A single job whose stages do not exist in its network is refused before nodes start."""
-    with pytest.raises(InvalidConfig, match=f"job 'fit' cannot be trained with its network: .*{message}"):
-        check_jobs((job,))
-    check_jobs((FitJob(), job))
+        check_data(resolve_job(job)[0])
 
 
 def test_a_folder_that_is_no_run_is_not_resumed(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.commands.fit_options import SENSOR_NETWORK, as_settings, load_job_scenario, refuse_between
+from drlctl.commands.fit_options import as_settings, load_job_scenario, refuse_between
 from tests.drlctl.conftest import RunHere
 
 SPLIT = """
@@ -51,22 +51,11 @@ def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: 
         assert message in " ".join(ran.stderr.split())
 
 
-@pytest.mark.slow
-def test_a_distillation_share_of_zero_is_refused(run_here: RunHere, tmp_path: Path) -> None:
-    """It is refused as out of range."""
-    ran = run_here("fit", "calm", "--set=fit.data.root_fraction=0.2", "--set=fit.transfer.distil.share=0", cwd=tmp_path)
-    assert ran.returncode == 78
-    assert "> 0.0 - at `$.fit.transfer.distil.share`, got 0" in ran.stderr
-
-
-def test_split_jobs_and_sensor_data_have_defaults() -> None:
+def test_split_jobs_have_defaults() -> None:
     """They hold only if nothing else is given."""
     split = as_settings(architecture="split")
     assert load_job_scenario("calm", split).fit.cut == 1
     assert load_job_scenario("calm", [*split, "fit.cut=2"]).fit.cut == 2
-    sensors = as_settings(data="sensors:phones")
-    assert load_job_scenario("calm", sensors).fit.network.factory == SENSOR_NETWORK
-    assert load_job_scenario("calm", [*sensors, "fit.network.factory=mine:Net"]).fit.network.factory == "mine:Net"
 
 
 def test_a_study_refuses_the_keys_that_it_varies(run_here: RunHere, tmp_path: Path) -> None:

@@ -15,11 +15,12 @@ from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import FitLedger
-from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
-from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, TauSpec
+from drlctl.runtime.errors import InvalidConfig, PeerLost, SystemFailure
+from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import Topology
+from drlctl.runtime.training.model import job_of_model
 from drlctl.runtime.training.profile.convergence import PowerLaw
 from drlctl.runtime.training.profile.job_profile import job_digest
 from drlctl.runtime.training.role_assignment import assign_roles
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.live
 
 JOB = FitJob(
     name="one",
-    network=NetworkSpec(factory="drlctl.runtime.models.networks.compact:compact_mlp", arguments={"hidden_size": 16}),
+    model="digits-mlp",
     data=DataSpec(num_clients=1),
     rounds=10_000,
     local=LocalSpec(batch_size=4),
@@ -87,7 +88,8 @@ def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> 
 
 
 def test_a_job_that_fails_after_its_start_is_reported_once(nodes: RunningNodes, caplog: pytest.LogCaptureFixture) -> None:
-    with LiveJob(JOB, assign_roles(JOB, nodes.upstreams, nodes.addresses)) as job:
+    resolved, start = job_of_model(JOB)
+    with LiveJob(resolved, assign_roles(JOB, nodes.upstreams, nodes.addresses), start=start) as job:
         job.begin(0)
         job.decide(10**6)
         until(lambda: bool(job.failure), 60.0)
@@ -117,7 +119,7 @@ def test_a_comparison_skips_refused_and_failed_jobs(nodes: RunningNodes, tmp_pat
     assert "unknown compressor 'zip'" in reasons["bad"]
     assert "1 rounds failed in a row" in reasons["wild"]
     assert f"bad is left out: {reasons['bad']}" in capsys.readouterr().err
-    with pytest.raises(InvalidInput, match="unknown compressor 'zip'"):
+    with pytest.raises(InvalidConfig, match="unknown compressor 'zip'"):
         run_remaining(nodes, FitLedger(RunFolder(tmp_path / "alone"), [bad], ()), lambda text, share: None)
 
 
@@ -136,7 +138,8 @@ def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
 @pytest.mark.slow
 def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None:
     """A job can be cancelled while nodes load it."""
-    with FitSession(JOB, assign_roles(JOB, nodes.upstreams, nodes.addresses), nodes.has_ended) as session:
+    job, start = job_of_model(JOB)
+    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
         session.stop()  # an answer means that all nodes are connected
         nodes.processes["device"].signal(signal.SIGSTOP)
         try:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import run_cli
-from tests.runtime.models.datasets.writers import write_idx
+from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.small_networks import stripes
 
 NETWORK = """
@@ -34,7 +34,7 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "own_networks.py").write_text(NETWORK)
     (tmp_path / "stripes").mkdir()
     part = stripes(200, 1)
-    write_idx(tmp_path / "stripes", "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
+    write_folder(tmp_path / "stripes", "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     return {"PYTHONPATH": str(Path(__file__).parents[4]), "DRLCTL_CACHE": str(tmp_path / "cache"), "PYTHONWARNINGS": "default"}
 
 

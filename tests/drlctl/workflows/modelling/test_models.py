@@ -18,7 +18,8 @@ from tests.drlctl.conftest import RunHere
 pytestmark = pytest.mark.slow
 
 MODELS = (
-    "digits-cnn", "digits-mlp", "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
+    "digits-cnn", "digits-compact", "digits-mlp", "digits-pretrained",
+    "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
     "mobilenet-v2", "resnet",
 )  # fmt: skip
 

@@ -10,7 +10,6 @@ from drlctl.experiments.studies.fit.variants import every_variant
 from drlctl.runtime.messages import (
     AirSpec,
     DataSpec,
-    DistilSpec,
     FitJob,
     LocalSpec,
     MaskingCost,
@@ -18,12 +17,11 @@ from drlctl.runtime.messages import (
     RoundRecord,
     StragglerSpec,
     TauSpec,
-    TransferSpec,
 )
 
 BASE_JOBS = [
     FitJob(),
-    FitJob(data=DataSpec(root_fraction=0.5), transfer=TransferSpec()),
+    FitJob(model="mine", frozen_layers=1),
     FitJob(secure_aggregation=True),
     FitJob(root="edge"),
     FitJob(local=LocalSpec(proximal=0.1, max_gradient_norm=1.0)),
@@ -48,28 +46,14 @@ def test_every_variant_is_a_job_of_its_own(base: FitJob) -> None:
     assert all(found.get(name, name) == name for name in ("hierarchical", "centralised", "split", "local", "gossip"))
     assert {"hierarchical", "split"}.issubset(found) == (base.root == "cloud")
     moved = [job for job in jobs if job.name.startswith("transfer-")]
-    assert [job.data.root_fraction for job in moved] == 2 * [base.data.root_fraction or 0.2]
-    assert [job.transfer is not None and job.transfer.distil is not None for job in moved] == [False, True]
+    assert [(job.model, job.freezes_layers) for job in moved] == 2 * [(base.model or "digits-pretrained", True)]
 
 
-@pytest.mark.parametrize("data", [DataSpec(private=True), DataSpec(partition="subject", source="sensors:a.zip")])
-def test_private_data_are_compared_without_copies(data: DataSpec) -> None:
+def test_private_data_are_compared_without_copies() -> None:
     """No variant hands examples to other clients."""
-    jobs = every_variant(FitJob(data=data))
+    jobs = every_variant(FitJob(data=DataSpec(private=True)))
     assert {job.stragglers.rule for job in jobs if job.stragglers is not None} == {"leave_out"}
-    assert any(job.architecture == "centralised" for job in jobs) != data.private
-
-
-def test_a_summary_has_the_settings_of_transfer_learning() -> None:
-    """The summary has the settings of transfer learning and the time to get the pretrained network."""
-    job = FitJob(data=DataSpec(root_fraction=0.2), transfer=TransferSpec(frozen=2, tuned=1, distil=DistilSpec(share=0.5)))
-    first, second = (
-        RoundRecord(round=number, tau=1, at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0, base_s=base_s)
-        for number, base_s in ((1, 2.5), (2, 0.0))
-    )
-    summary = summarise_fit(job, [first, second])
-    assert (summary.transfer, summary.base_s) == ("2 frozen, 1 tuned, distilled 0.5 at T 2", 2.5)
-    assert summarise_fit(FitJob(), [first]).transfer == ""
+    assert all(job.architecture != "centralised" for job in jobs)
 
 
 def test_rounds_are_counted_where_not_each_has_a_record() -> None:

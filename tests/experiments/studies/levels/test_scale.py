@@ -51,7 +51,6 @@ def test_jobs_differ_by_their_place_alone() -> None:
         compressor="qsgd8",
         target_accuracy=0.9,
         privacy=PrivacyConfig(max_norm=1.0, noise_multiplier=0.0, sampling_fraction=1.0),
-        data=DataSpec(root_fraction=0.2),
     )
     jobs = training_jobs(base)
     assert {place: (job.architecture, job.root) for place, job in jobs.items()} == {

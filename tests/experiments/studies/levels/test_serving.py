@@ -12,10 +12,7 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.levels.measures import inference_measures
 from drlctl.experiments.studies.levels.scale import LEVELS
 from drlctl.experiments.studies.levels.serving import serve_levels
-from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.topology import LinkConfig, Topology
-from drlctl.runtime.training.export import check_servable
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 pytestmark = pytest.mark.live
@@ -41,11 +38,3 @@ def test_every_level_answers_where_it_should(digits_model: Path, tmp_path: Path)
     assert kept[7].policy == "1"  # each image starts with another level
     assert len(kept) == 3 * len(LEVELS)
     assert shown == sorted(shown)
-
-
-def test_what_cannot_be_served_is_refused() -> None:
-    """Sensor data and a subset of the classes are refused, because the served models need images of all classes."""
-    with pytest.raises(InvalidConfig, match="use digits or a folder of pictures"):
-        check_servable(FitJob(data=DataSpec(source="sensors:/nowhere")))
-    with pytest.raises(InvalidConfig, match=r"leave data\.classes out"):
-        check_servable(FitJob(data=DataSpec(classes=("3", "5"))))

@@ -18,7 +18,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building.builder import stage_as_specified
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
-from tests.runtime.models.datasets.writers import write_idx
+from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.graphs import SHAPE, chain_of_blocks
 from tests.runtime.models.small_networks import stripes
 
@@ -63,7 +63,7 @@ def test_what_cannot_be_staged_is_not_trained(tmp_path: Path) -> None:
     """A network that cannot be split is refused before training."""
     part, data = stripes(300, 1), tmp_path / "stripes"
     data.mkdir()
-    write_idx(data, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
+    write_folder(data, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     spec = msgspec.structs.replace(make_spec(SPEC.factory, ModelOptions(data=str(data), name="own")), fit=FitSpec(epochs=1))
     phases: list[str] = []
     with pytest.raises(InvalidModel, match="draw them once, in its constructor"):

@@ -16,7 +16,7 @@ from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model, find_model
 from drlctl.runtime.models.spec.options import ModelOptions, with_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
-from tests.runtime.models.datasets.writers import write_idx
+from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.small_networks import Skip, stripes
 
 FACTORY = f"{__name__}:skipping"
@@ -47,8 +47,8 @@ def two_classes() -> nn.Module:
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Images of stripes as IDX files."""
     folder = tmp_path_factory.mktemp("stripes")
-    for prefix, part in (("train", stripes(300, 1)), ("t10k", stripes(90, 2))):
-        write_idx(folder, prefix, part.images[:, 0, 0], part.labels.astype(np.uint8))
+    for prefix, part in (("train", stripes(300, 1)), ("test", stripes(90, 2))):
+        write_folder(folder, prefix, part.images[:, 0, 0], part.labels.astype(np.uint8))
     return folder
 
 
@@ -125,10 +125,10 @@ def test_another_variant_takes_the_weights_that_are_there(cache: Path, spec: Mod
 def test_changed_data_are_noticed(data: Path, tmp_path: Path) -> None:
     """A specification is refused after its data have changed."""
     part = stripes(300, 1)
-    write_idx(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
+    write_folder(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     spec = make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own"))
     part = stripes(300, 4)
-    write_idx(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
+    write_folder(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     with pytest.raises(InvalidDataset, match="has changed since 'own' was built"):
         build_spec(spec, tmp_path / "cache")
     assert make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own")).data_sha256 != spec.data_sha256

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.models.datasets import FORMATS, detect, load_dataset
+from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.splitting import complete_splits
-from tests.runtime.models.datasets.writers import write_cifar, write_idx, write_picture
+from tests.runtime.models.datasets.writers import write_picture
 
 
 def numbered(labels: np.ndarray) -> Examples:
@@ -80,25 +80,13 @@ def test_a_class_of_one_cannot_be_split() -> None:
         complete_splits({"train": numbered(np.array([0] * 30 + [1]))}, 0)
 
 
-def test_form_is_found(tmp_path: Path) -> None:
-    """The format is detected by its files, and none or several formats are refused."""
-    labels = np.repeat(np.arange(2), 20)
-    images = np.zeros((40, 3, 32, 32), dtype=np.uint8)
-    for name in FORMATS:
-        (tmp_path / name).mkdir()
-    write_cifar(tmp_path / "cifar" / "data_batch_1.bin", images, labels.tolist())
-    write_idx(tmp_path / "idx", "train", images[:, 0], labels)
-    for number, label in enumerate(labels):
-        write_picture(tmp_path / "folder" / str(label) / f"{number}.png", images[0, 0])
-    for name in FORMATS:
-        assert detect(tmp_path / name) == name
-        dataset = load_dataset(tmp_path / name)
-        assert [len(dataset.splits[split].labels) for split in ("train", "validation", "test")] == [29, 3, 8]
-    with pytest.raises(InvalidDataset, match="no data set in a format out of cifar, folder, idx"):
-        detect(tmp_path / "folder" / "0")
-    write_idx(tmp_path / "cifar", "train", images[:, 0], labels)
-    with pytest.raises(InvalidDataset, match=r"more than one data set \(cifar, idx\)"):
-        detect(tmp_path / "cifar")
+def test_a_folder_is_divided_if_it_has_classes(tmp_path: Path) -> None:
+    for number in range(40):
+        write_picture(tmp_path / str(number % 2) / f"{number}.png", np.zeros((8, 8)))
+    splits = load_dataset(tmp_path).splits
+    assert [len(splits[split].labels) for split in ("train", "validation", "test")] == [29, 3, 8]
+    with pytest.raises(InvalidDataset, match="need a subfolder for each class"):
+        load_dataset(tmp_path / "0")
 
 
 def test_digits_are_built_in() -> None:

@@ -36,3 +36,9 @@ def write_picture(file: Path, values: np.ndarray) -> None:
     """Write a grey image [H, W] or a colour image [H, W, 3]; the suffix sets the format."""
     file.parent.mkdir(parents=True, exist_ok=True)
     Image.fromarray(values.astype(np.uint8)).save(file)
+
+
+def write_folder(folder: Path, part: str, images: np.ndarray, labels: np.ndarray) -> None:
+    """Write images [N, H, W] into the subfolders of their labels [N]."""
+    for number, (image, label) in enumerate(zip(images, labels, strict=True)):
+        write_picture(folder / part / str(label) / f"{number:04}.png", image)

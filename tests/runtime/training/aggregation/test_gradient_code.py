@@ -15,13 +15,13 @@ from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.network import make_job_network
-from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.trainers import make_trainer
 from drlctl.runtime.transport.codecs.payload import pack
+from tests.runtime.training.facts import add_facts, make_prepare
 
 SIZES = [(2, 1), (3, 1), (4, 1), (4, 2), (4, 3), (5, 2), (8, 1)]
 
@@ -79,7 +79,8 @@ def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
 
 def whole_gradient(job: FitJob) -> np.ndarray:
     """The gradient of the mean loss over the examples of all clients."""
-    data, network = load_job_data(job.data), make_job_network(job)
+    job = add_facts(job)
+    data, network = load_job_data(job), make_job_network(job)
     parts = [data.part(client) for client in range(job.data.num_clients)]
     inputs = torch.tensor(np.concatenate([part.array[:, 0] for part in parts]))
     network.train()
@@ -90,7 +91,7 @@ def whole_gradient(job: FitJob) -> np.ndarray:
 def trainer(job: FitJob, client: int) -> ClientTrainer | ServerTrainer:
     """The trainer of a client, or of the server for -1."""
     role = "root" if client < 0 else "client"
-    made = make_trainer(Prepare(job=job, role=role, node=f"{role}-{client}", client=client, slowdown=1.0), lambda *_: None)
+    made = make_trainer(make_prepare(job=job, role=role, node=f"{role}-{client}", client=client, slowdown=1.0), lambda *_: None)
     assert isinstance(made, ClientTrainer | ServerTrainer)
     return made
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def pooled(job: FitJob) -> Examples:
     """The examples of all clients, in their order."""
-    data = load_job_data(job.data)
+    data = load_job_data(job)
     parts = [data.part(client) for client in range(job.data.num_clients)]
     return Examples(images=np.concatenate([p.images for p in parts]), labels=np.concatenate([p.labels for p in parts]))
 

@@ -12,13 +12,11 @@ from PIL import Image
 from scipy.io import wavfile
 from torch.utils.data import Subset
 
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset, NotAllowed
+from drlctl.runtime.errors import InvalidDataset, NotAllowed
 from drlctl.runtime.messages import DataSpec, FitJob, ModelFacts, TensorSpec
 from drlctl.runtime.training.access import TrainingAccess, access_for
 from drlctl.runtime.training.data.allowed import AllowedDataset
-from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.data.labelled import describe_left_out, job_labels, read_labelled
-from drlctl.workflows.jobs.fit_checks import completed
 
 CLASSES = ("cat", "dog", "fox")
 SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
@@ -83,25 +81,6 @@ def test_each_file_is_used_or_counted_with_a_reason(tmp_path: Path) -> None:
     folders, files = describe_left_out(own(data), PICTURES)
     assert (folders[:6], folders.split(": ")[1]) == ("7 file", "holdout, train/cat")
     assert (files[:6], files.split(": ")[1]) == ("3 file", "*.png, *.heic")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("partition", ["iid", "dirichlet", "own"])
-def test_clients_with_other_folders_use_the_numbers_of_the_job_or_refuse(tmp_path: Path, partition: str) -> None:
-    for owner, classes in (("trainer", CLASSES[1:]), ("client", CLASSES)):
-        for name in classes:
-            (tmp_path / owner / name).mkdir(parents=True)
-            for index in range(20):
-                Image.new("L", (8, 8), SHADE[name]).save(tmp_path / owner / name / f"{index}.png")
-    unnamed = DataSpec(source=str(tmp_path / "trainer"), num_clients=1, private=True)
-    with pytest.raises((InvalidConfig, InvalidDataset), match="classes"):
-        load_job_data(msgspec.structs.replace(unnamed, partition=partition))
-    named = completed(FitJob(data=unnamed))[0].data
-    if partition == "own":
-        named = msgspec.structs.replace(named, classes=("dog", "fox", "cat"))
-    for owner in ("trainer", "client"):
-        part = load_job_data(msgspec.structs.replace(named, source=str(tmp_path / owner), partition=partition)).part(0)
-        assert set(part.labels[part.array[:, 0, 0, 0, 0] == SHADE["dog"]]) == {0}
 
 
 def choose_pets() -> Any:

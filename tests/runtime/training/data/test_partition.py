@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.training.data.partition import Partition, by_subject, dirichlet, iid
+from drlctl.runtime.training.data.partition import Partition, dirichlet, iid
 
 LABELS = np.repeat(np.arange(10), 60)
 
@@ -51,12 +51,6 @@ def test_the_same_seed_gives_the_same_partition() -> None:
     first, again = (dirichlet(LABELS, 7, 0.5, np.random.default_rng(4)) for _ in range(2))
     for one, other in zip(first, again, strict=True):
         np.testing.assert_array_equal(one, other)
-
-
-def test_by_subject_by_hand() -> None:
-    """Subjects 3 and 7 with their own examples."""
-    partition = by_subject(np.array([0, 1, 2, 1]), np.array([7, 3, 7, 3]))
-    assert [index.tolist() for index in partition] == [[1, 3], [0, 2]]
 
 
 @pytest.mark.parametrize(("clients", "alpha"), [(0, 1.0), (601, 1.0), (3, 0.0), (3, float("inf")), (3, float("nan"))])

@@ -11,13 +11,14 @@ import pytest
 from drlctl.runtime.messages import Contribution, FitJob, Join, Message, Round, UpdateHeader
 from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.common.tasks import Prepare, Prepared
+from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, CancelLocal, Decode, Decoded, LocalDone, LocalSteps
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
 from drlctl.runtime.transport.codecs.payload import Payload, pack
+from tests.runtime.training.facts import make_prepare
 from tests.runtime.training.wires import make_job
 from tests.runtime.training.world import flat_world, job
 
@@ -109,7 +110,7 @@ def test_an_edge_says_which_update_left() -> None:
 
 def edge(given: FitJob, name: str) -> ServerTrainer:
     """An edge's trainer for the job."""
-    return ServerTrainer(Prepare(job=given, role="aggregator", node=name, client=-1, slowdown=1.0), lambda *_: None)
+    return ServerTrainer(make_prepare(job=given, role="aggregator", node=name, client=-1, slowdown=1.0))
 
 
 def sent_up(trainer: ServerTrainer, number: int) -> list[bytes]:
@@ -137,7 +138,7 @@ def test_edges_draw_their_own_indices() -> None:
     given = make_job("hierarchical", 2, compressor="randomk10")
     assert len({tuple(sent_up(edge(given, name), 1)) for name in ("edge-0", "edge-1")}) == 2
     prepared = [
-        Prepare(job=given, role="aggregator" if client < 0 else "client", node=name, client=client, slowdown=1.0)
+        make_prepare(job=given, role="aggregator" if client < 0 else "client", node=name, client=client, slowdown=1.0)
         for name, client in (("edge-0", -1), ("edge-1", -1), ("device-0", 0), ("device-1", 1))
     ]
     assert len({codec_seed(each) for each in prepared}) == 4

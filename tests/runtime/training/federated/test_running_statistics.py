@@ -18,7 +18,6 @@ from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
-from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.compress import COMPRESSORS
 from drlctl.runtime.training.compress.interface import CompressorState, save_state
 from drlctl.runtime.training.federated.aggregation import Aggregation
@@ -28,6 +27,7 @@ from drlctl.runtime.training.gossip.sum_weight import GossipState
 from drlctl.runtime.training.gossip.tasks import Assess
 from drlctl.runtime.training.gossip.trainer import ObserverTrainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from tests.runtime.training.facts import make_prepare
 from tests.runtime.training.updates import updates_of
 from tests.runtime.training.wires import make_job
 
@@ -156,7 +156,7 @@ def test_statistics_have_no_part_in_drift() -> None:
 def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     """Peers with equal weights and different statistics have distance 0."""
     job = make_job("gossip", 2)
-    observer = ObserverTrainer(Prepare(job=job, role="observer", node="cloud", client=-1, slowdown=1.0))
+    observer = ObserverTrainer(make_prepare(job=job, role="observer", node="cloud", client=-1, slowdown=1.0))
     start = observer.prepared.weights
     assert start is not None
     other = start.copy()

@@ -80,7 +80,7 @@ def test_each_client_is_trained_as_if_it_were_alone(tmp_path: Path) -> None:
         (record,) = nodes.run().records
     accuracies = []
     for client in range(2):
-        data, network = load_job_data(given.data), make_job_network(given)
+        data, network = load_job_data(given), make_job_network(given)
         trainer = LocalTrainer(network, data.part(client), msgspec.structs.replace(given.local, seed=given.local.seed + client))
         weights = flat.to_vector(network)
         for _ in range(given.rounds):

@@ -24,12 +24,11 @@ from drlctl.runtime.messages import (
     SealedShares,
     Survivors,
     TauSpec,
-    TransferSpec,
 )
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.secure.masker import LARGEST, secure_config
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
-from tests.runtime.training.world import World, examples, flat_world, job
+from tests.runtime.training.world import FROZEN, World, examples, flat_world, job
 
 UP = (MaskKeys, KeyShares, Contribution, Revealed)
 DOWN = (KeyBook, SealedShares, Survivors)
@@ -234,7 +233,7 @@ def test_what_needs_single_updates_is_refused(changes: dict[str, Any], why: str)
 
 def test_masks_and_a_base_go_together() -> None:
     """Frozen layers are neither sent nor masked."""
-    report = play(masked_job(transfer=TransferSpec(frozen=1, checkpoint="somewhere"))).report()
+    report = play(masked_job(facts=FROZEN)).report()
     assert (report.phase, report.records[-1].clients) == ("done", ("device-0", "device-1", "device-2", "device-3"))
 
 

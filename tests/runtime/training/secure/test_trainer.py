@@ -25,7 +25,6 @@ from drlctl.runtime.messages import (
     UpdateHeader,
 )
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalSteps
 from drlctl.runtime.training.secure.masker import Masker, read_masked
 from drlctl.runtime.training.secure.server_trainer import UnmaskingTrainer
@@ -33,6 +32,7 @@ from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
 from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from tests.runtime.training.facts import make_prepare
 from tests.runtime.training.wires import make_job
 
 JOB = FitJob(
@@ -47,7 +47,7 @@ Answer = TypeVar("Answer", MaskKeys, KeyShares, Revealed)
 def trainer(job: FitJob, name: str, client: int) -> Trainer:
     """The trainer of a node's role."""
     role = "client" if client >= 0 else "root"
-    made = make_trainer(Prepare(job=job, role=role, node=name, client=client, slowdown=1.0), lambda *_: None)  # type: ignore[arg-type]
+    made = make_trainer(make_prepare(job=job, role=role, node=name, client=client, slowdown=1.0), lambda *_: None)  # type: ignore[arg-type]
     assert isinstance(made, Trainer)
     return made
 

@@ -30,7 +30,7 @@ def trained(job: FitJob, fate: Fate = lambda source, target, message: 1) -> tupl
 def alone(job: FitJob) -> np.ndarray:
     """Weights float32 [P] after the same number of steps of a whole network on the first client's examples."""
     network = make_job_network(job)
-    local = LocalTrainer(network, load_job_data(job.data).part(0), job.local)
+    local = LocalTrainer(network, load_job_data(job).part(0), job.local)
     local.run(flat.to_vector(network), job.rounds * job.tau.tau)
     return flat.to_vector(network)
 
@@ -133,7 +133,7 @@ def test_bytes_are_those_of_the_frames() -> None:
     """The uplink carries activations, logits and the client's part of the weights; the WAN carries whole weights and updates."""
     job = make_job("split")
     nodes, (record, _) = trained(job)
-    side = load_job_data(job.data).train.images.shape[-1] // 2
+    side = load_job_data(job).train.images.shape[-1] // 2
     activations = 4 * 32 * (4 * side * side + 10)
     assert 3 * activations < record.up_bytes[0] < 3 * activations + 8000
     assert 3 * activations < record.down_bytes[0] < 3 * activations + 8000

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidDecision, InvalidModel
-from drlctl.runtime.models.networks.compact import activity_cnn, compact_cnn
+from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.split.model import split_model
@@ -33,7 +33,6 @@ def outputs(module: nn.Module, *inputs: torch.Tensor) -> list[torch.Tensor]:
         *((multi_exit(), cut, PICTURES) for cut in (1, 2, 3)),
         *((compact_cnn(width=0.25), cut, PICTURES) for cut in (1, 2, 3, 5)),
         (compact_cnn(width=0.25, pool=2), 2, PICTURES.repeat_interleave(2, 2).repeat_interleave(2, 3)),
-        *((activity_cnn(width=0.25), cut, torch.randn(4, 1, 6, 40)) for cut in (1, 4)),
     ],
 )
 def test_one_behind_the_other_is_the_network(network: nn.Module, cut: int, inputs: torch.Tensor) -> None:

@@ -6,16 +6,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.messages import Contribution, FitJob, Message, Round, RoundRecord, TransferSpec
+from drlctl.runtime.messages import Contribution, FitJob, Message, Round, RoundRecord
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
-from tests.runtime.training.world import BASE, World, flat_world, job
-
-TRANSFER = TransferSpec(frozen=1, checkpoint="somewhere")
+from tests.runtime.training.world import BASE, FROZEN, World, flat_world, job
 
 
 def transfer_job(**changes: object) -> FitJob:
     """The plain job with a base."""
-    return job(transfer=TRANSFER, **changes)
+    return job(facts=FROZEN, **changes)
 
 
 def extra_bytes(record: RoundRecord, plain: RoundRecord) -> tuple[int, int]:
@@ -35,7 +33,6 @@ def test_the_base_goes_down_once_and_training_is_as_without() -> None:
     assert extra_bytes(third, second) == (0, 0)
     for extra in extra_bytes(first, second):
         assert 2 * BASE.nbytes <= extra < 2 * BASE.nbytes + 200
-    assert [record.base_s for record in report.records] == [1.5, 0.0, 0.0]
 
 
 def test_a_client_that_has_lost_the_base_is_given_it_again() -> None:
@@ -123,15 +120,5 @@ def test_updates_are_as_large_as_without_a_base() -> None:
 
 @pytest.mark.parametrize("architecture", ["centralised", "gossip", "split"])
 def test_where_transfer_has_no_meaning_it_is_refused_with_the_reason(architecture: str) -> None:
-    with pytest.raises(ValueError, match="no knowledge transfer because "):
-        FitJob(architecture=architecture, cut=1, transfer=TRANSFER)  # type: ignore[arg-type]
-
-
-def test_a_transfer_says_where_its_base_comes_from_and_what_is_taken_over() -> None:
-    """Otherwise it is refused, and the error names the settings."""
-    with pytest.raises(ValueError, match="root_fraction > 0"):
-        FitJob(transfer=TransferSpec())
-    with pytest.raises(ValueError, match="reuses nothing"):
-        TransferSpec(frozen=0)
-    with pytest.raises(ValueError, match="not both"):
-        TransferSpec(checkpoint="x", data=job().data)
+    with pytest.raises(ValueError, match="no frozen layers because "):
+        FitJob(architecture=architecture, cut=1, frozen_layers=1)  # type: ignore[arg-type]
