@@ -20,7 +20,6 @@ from drlctl.commands import (
     infer,
     init,
     join,
-    keys,
     models,
     move,
     profile,
@@ -44,7 +43,7 @@ EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, mea
 GROUPS = {
     "Start here": (demo, doctor),
     "Train": (profile, train, fit),
-    "Deploy": (up, init, serve, join, token, keys, remove, release, rollback, move, status, infer, frigate),
+    "Deploy": (up, init, serve, join, token, remove, release, rollback, move, status, infer, frigate),
     "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }

@@ -44,7 +44,6 @@ def make_live(
     profile: AnyProfile = None,
     *,
     address: str = "",
-    insecure: bool = False,
     waits: bool = True,
     split: str = "test",
     **options: Any,
@@ -52,7 +51,6 @@ def make_live(
     """Make `drlctl/OffloadLive-v0`, an environment on real nodes.  Without `address` it starts their processes, and `close` stops them.
 
     `address`: of a running device.  The environment is then one more client of it, without background load and training job.
-    `insecure`: allow an address of another host without a key.
     `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
     requests keep arriving, and the device's fallback decides them.
     The observations contain predictions that are computed from the profile.  Other arguments and errors as for `make_sim`.  With `address`
@@ -64,7 +62,7 @@ def make_live(
         return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
     scenario = on_running_nodes(scenario) if profile.of_running_nodes else as_guest(scenario)
     cost_model = catalogued(scenario, profile, "validation")
-    nodes = find_nodes([address], scenario, insecure=insecure, profile=profile)
+    nodes = find_nodes([address], scenario, profile=profile)
     return OffloadEnv(nodes.system(scenario, profile, split, waits=waits), cost_model, **options)
 
 

@@ -162,6 +162,11 @@ def cache_dir() -> Path:
     return Path(os.environ.get("DRLCTL_CACHE") or user_dir("XDG_CACHE_HOME", "~/.cache") or private_temporary_dir() / "cache")
 
 
+def machine_dir() -> Path:
+    """The folder of a machine or person that has joined a site: $DRLCTL_MACHINE, else `machine` beside the folder of the user's models."""
+    return Path(os.environ.get("DRLCTL_MACHINE") or models_dir().with_name("machine"))
+
+
 def models_dir(cache: Path | None = None) -> Path:
     """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else ~/.local/share/drlctl/models.
 

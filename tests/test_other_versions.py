@@ -117,7 +117,7 @@ def test_clients_and_commands_are_told_to_upgrade() -> None:
         sentence = f"upgrade drlctl on this host: {address} runs a newer version"
         with Session(context, address) as session, pytest.raises(OtherVersion, match=sentence):
             session.status()
-        with contextlib.closing(Multiplexer(lambda: address, insecure=False)) as client, pytest.raises(OtherVersion, match=sentence):
+        with contextlib.closing(Multiplexer(lambda: address)) as client, pytest.raises(OtherVersion, match=sentence):
             client.send(Submit(request_id=0, model="m", deadline_s=ANSWER_LIMIT_S), [], time.perf_counter()).result()
         with contextlib.closing(Questions(context, {"edge": address})) as questions:
             assert questions.ask(ANSWER_LIMIT_S).problems[0].startswith(sentence)

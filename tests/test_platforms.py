@@ -105,8 +105,8 @@ for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/Of
 @pytest.mark.slow
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
-    python("-m", "drlctl", "keys", "new")
-    assert python("-m", "drlctl", "keys", "show").stderr == ""
+    joining = "import pathlib, drlctl.workflows.site.services, drlctl.workflows.site.joined_node, drlctl.serving.site.machine as machine"
+    assert python("-c", f"{joining}; machine.own_key(pathlib.Path())").stderr == "", "a person can get a key"
 
 
 @pytest.mark.slow

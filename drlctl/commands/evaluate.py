@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import (
-    InsecureOption,
     JsonOption,
     ModelOption,
     NameOption,
@@ -52,7 +51,6 @@ def command(
             " [default: start nodes on this host]."
         ),
     ] = None,
-    insecure: InsecureOption = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
     episodes: Annotated[
         int | None,
@@ -120,7 +118,7 @@ def command(
     if not simulated:
         note(*left_out_notice(not_modelled(chosen[0])))
         pair = (remote_pair if address else ensure_pair)(chosen[0], model, profile)
-        nodes = find_nodes(address, pair.scenario, insecure=insecure, profile=pair.profile) if address else None
+        nodes = find_nodes(address, pair.scenario, profile=pair.profile) if address else None
         with ProgressLine() as progress:
             folder, summary = evaluate_live(
                 *pair,

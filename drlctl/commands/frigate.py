@@ -30,9 +30,6 @@ def command(
             " connect can then run any ONNX file [default: none].",
         ),
     ] = None,
-    insecure: Annotated[
-        bool, typer.Option("--insecure", help="Let other hosts send frames, and connect to a device on another host, without keys.")
-    ] = False,
 ) -> None:
     """Be a detector for Frigate, through its ZeroMQ plugin.
 
@@ -53,9 +50,8 @@ def command(
         tenant=tenant,
         max_similarity=max_similarity,
         received=accept_models,
-        insecure=insecure,
     )
-    with Client(address, insecure) as client:
+    with Client(address) as client:
         server = FrigateServer(config, client)
         with stopping_on_signals(server.stop):
             print_line({"ready": True, "address": server.address})

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import msgspec
 import typer
 
-from drlctl.commands.options import DeviceOption, InsecureOption, JsonOption, MaxSimilarityOption, TenantOption
+from drlctl.commands.options import DeviceOption, JsonOption, MaxSimilarityOption, TenantOption
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_table, print_text
 
 if TYPE_CHECKING:
@@ -78,7 +78,6 @@ def command(
         int | None,
         typer.Option(min=1, help="Number of requests [default: 2000 with --rate, and all frames of a video].", show_default=False),
     ] = None,
-    insecure: InsecureOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Send a picture, arrays or a video through a running system.
@@ -96,7 +95,7 @@ def command(
     options = RequestOptions(
         model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
     )
-    with Client(address, insecure) as client:
+    with Client(address) as client:
         if is_video(data):
             if rate is not None or output is not None:
                 raise typer.BadParameter("--rate and --output are for a single input, not for a video")

@@ -70,22 +70,24 @@ def command(
     The machine makes a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
     and its options, so later `drlctl join` alone starts it, also while the controller is away.  A device only connects outwards.
 
+    With the token of a client or a trainer, it only makes your key, and ends.
+
     With --data, a device trains on these data in the jobs that a trainer of the site has signed.  `--data ''` ends that.
     """
     from msgspec.structs import replace
 
     from drlctl.runtime.errors import InvalidInput
+    from drlctl.runtime.files import machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
+    from drlctl.runtime.messages import TIERS
     from drlctl.runtime.training.data.allowed import DATASET
     from drlctl.serving.choosers import allow_policy
-    from drlctl.serving.site.folder import machine_dir
     from drlctl.serving.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
     from drlctl.serving.site.tokens import decode_token
     from drlctl.workflows.site import services
     from drlctl.workflows.site.joined_node import http_address, node_config, pages_of, run_machine
 
-    require_posix()
     configure()
     folder = (folder or machine_dir()).absolute()
     for host in filter(None, (controller, address)):
@@ -93,6 +95,8 @@ def command(
     allowed = tuple(allow_policy(target) for target in policies or () if target)
     if service:
         services.check_systemd()
+    if token and decode_token(token).tier in TIERS:
+        require_posix()
     machine = join(folder, decode_token(token), machine_name(name), controller) if token else read_machine(folder)
     if machine is None:
         raise InvalidInput("this machine has not joined a site: give the token that `drlctl init` or `drlctl token new` prints")
@@ -105,6 +109,10 @@ def command(
     if policies or allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
         given = replace(given, code_dir=str(Path.cwd()))
     changed = replace(machine, options=machine.options.changed(given), controller_host=controller or machine.controller_host)
+    if changed.is_person and given == NodeOptions() and not service:
+        save_machine(folder, changed)
+        note(f"you are the {changed.membership.tier} {changed.membership.name} of the site at {changed.controller_host}")
+        return
     node_config(folder, changed)
     pages = pages_of(folder, changed)
     if changed != machine:

@@ -26,14 +26,6 @@ ScenarioOrSiteArgument = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON value on stdout and nothing else there.")]
 WideOption = Annotated[bool, typer.Option("--wide", help="Print all columns of tables, even if they do not fit the terminal.")]
-InsecureOption = Annotated[
-    bool,
-    typer.Option(
-        "--insecure",
-        help="Connect with other hosts without keys. Use it only in a network that you trust: anybody who reaches the port can submit"
-        " requests, start training jobs and read all messages.",
-    ),
-]
 SiteOption = Annotated[
     Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site].")
 ]

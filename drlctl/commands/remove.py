@@ -11,10 +11,10 @@ from drlctl.console.output import note
 
 
 def command(
-    name: Annotated[str, typer.Argument(help="Name of the machine, as `drlctl status` shows it.")],
+    name: Annotated[str, typer.Argument(help="Name of the machine or person, as `drlctl status` or `drlctl token list` shows it.")],
     site: SiteOption = None,
 ) -> None:
-    """Remove a machine from its site, everywhere.  Run it on the controller's host.
+    """Remove a machine or a person from its site, everywhere.  Run it on the controller's host.
 
     All other machines end their connections with it, the controller tells it nothing more, and its token is revoked.
     A machine that does not reach the controller now hears of it when it is back.  The removed machine keeps the models that it has.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from drlctl.commands.options import InsecureOption, JsonOption
+from drlctl.commands.options import JsonOption
 from drlctl.console.output import print_json, print_line
 
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ def command(
         ),
     ] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on until Ctrl-C, with the requests of the last 10 s.")] = False,
-    insecure: InsecureOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show a running system on one screen, and what is down.
@@ -46,7 +45,7 @@ def command(
     from drlctl.system.status_screen import print_status
 
     addresses, keys = ({one: one for one in address}, "") if address else find_processes()
-    with Context(keys, insecure) as context, closing(Questions(context, addresses)) as questions:
+    with Context(keys) as context, closing(Questions(context, addresses)) as questions:
         if watch:
             with suppress(KeyboardInterrupt):
                 _watch(questions.ask, as_json)

@@ -1,4 +1,4 @@
-"""`drlctl token`: the tokens with which machines join a site."""
+"""`drlctl token`: the tokens with which machines and people join a site."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from drlctl.console.output import note, print_json, print_table
 
 VALID_HOURS = 24.0
 
-app = typer.Typer(help="Make, list and revoke the tokens with which machines join.", no_args_is_help=True)
+app = typer.Typer(help="Make, list and revoke the tokens with which machines and people join.", no_args_is_help=True)
 
 
 def print_join_line(token: str) -> None:
@@ -24,13 +24,16 @@ def print_join_line(token: str) -> None:
 
 @app.command("new")
 def new_command(
-    tier: Annotated[Literal["device", "edge", "cloud"], typer.Argument(help="Tier of the machine that joins.")] = "device",
+    tier: Annotated[
+        Literal["device", "edge", "cloud", "client", "trainer"],
+        typer.Argument(help="Tier of the machine that joins, or role of the person. A client sends requests. A trainer also runs `fit`."),
+    ] = "device",
     hours: Annotated[float, typer.Option(min=0.0, max=87600.0, help="Time after which the token expires.")] = VALID_HOURS,
     uses: Annotated[int, typer.Option(min=1, help="Number of machines that may join with it.")] = 1,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print the line with which a machine joins.  Run it on the controller's host.
+    """Print the line with which a machine or a person joins.  Run it on the controller's host.
 
     Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
     """
@@ -48,13 +51,19 @@ def new_command(
 
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
-    """Show the tokens, until a week after they have expired."""
+    """Show the tokens, until a week after they have expired, and those of all people."""
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.members import read_members, time_text
 
-    header = ("id", "tier", "uses", "state")
+    header = ("id", "tier", "uses", "used_by", "state")
     rows = [
-        (one.id, one.tier, f"{len(one.used_by)}/{one.max_uses}", one.trouble(time.time()) or f"valid until {time_text(one.expires_at_s)}")
+        (
+            one.id,
+            one.tier,
+            f"{len(one.used_by)}/{one.max_uses}",
+            ", ".join(one.used_by),
+            one.trouble(time.time()) or f"valid until {time_text(one.expires_at_s)}",
+        )
         for one in read_members(site or site_dir()).invitations
     ]
     if as_json:

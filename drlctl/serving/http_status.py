@@ -27,7 +27,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
-from drlctl.runtime.transport.sockets import check_listen, is_local
+from drlctl.runtime.transport.sockets import is_local
 from drlctl.serving.http_server import HttpServer, parse_host_port
 
 log = logging.getLogger(__name__)
@@ -75,25 +75,16 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Folder of a keyring.  /metrics and /status then need its token."""
     certificate: Path | None = None
     """PEM file with a certificate and its private key, for HTTPS."""
-    insecure: bool = False
-    """Whether other hosts may read the pages without HTTPS and a token."""
 
     def __post_init__(self) -> None:
         host, port = parse_host_port(self.address)
         address = f"http://{host}:{port}"
-        check_listen(address, self.insecure, str(self.keys or ""))
-        if not (self.certificate or self.insecure or is_local(address)):
-            raise InvalidConfig(
-                f"other hosts can reach {address}, so it needs --certificate FILE: to make one, run `openssl req -x509 -nodes -days 365"
-                f" -newkey rsa:3072 -subj /CN=$HOSTNAME -addext subjectAltName=DNS:$HOSTNAME -keyout http.pem -out http.pem`."
-                f" Or accept the risk with --insecure"
-            )
+        if not is_local(address) and not (self.keys and self.certificate):
+            raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
 
     def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
         """Serve the pages of `health`, `more`, and `api`."""
         token = read_token(self.keys) if self.keys is not None else ""
-        if not token and not is_local(f"http://{self.address}"):
-            log.warning("INSECURE: anybody who reaches %s can %s", self.address, "send requests" if api else "read the status pages")
         return HttpStatus(self.address, health, token, self.certificate, more, api)
 
 
@@ -183,7 +174,7 @@ def _pages(health: Health, token: str, trusted: set[object], host: str, more: Ro
         if token and not hmac.compare_digest(_given_token(request), token.encode()):
             asks_browser = path in more and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
-            return error(401, "this page needs the token in http.token in the folder of `drlctl keys`", headers)
+            return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
         if not token and not _names_this_host(request, own_names):
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
         if is_api and _is_from_another_site(request):

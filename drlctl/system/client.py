@@ -38,11 +38,11 @@ class Client:
 
     It connects at its first request, and again after the device has restarted.
     `address`: that of the device; by default the device that runs on this host.
-    `insecure`: connect to another host without a key.  `keys`: the folder of `drlctl keys`, if it is not the user's own.
+    `keys`: the folder with your key, if it is not the default one of `drlctl join`.
     """
 
-    def __init__(self, address: str = "", insecure: bool = False, keys: str | Path | None = None) -> None:
-        self._submitter = Submitter(address, insecure, keys)
+    def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, keys)
 
     def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
@@ -146,8 +146,8 @@ class Client:
 class AsyncClient:
     """`Client` for asyncio, with the same arguments.  It reads files and resizes pictures in threads, so the event loop never waits."""
 
-    def __init__(self, address: str = "", insecure: bool = False, keys: str | Path | None = None) -> None:
-        self._submitter = Submitter(address, insecure, keys)
+    def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, keys)
 
     @property
     def is_connected(self) -> bool:

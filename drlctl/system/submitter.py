@@ -145,9 +145,8 @@ class Submitter:
     Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
     """
 
-    def __init__(self, address: str, insecure: bool, keys: str | Path | None = None) -> None:
+    def __init__(self, address: str, keys: str | Path | None = None) -> None:
         self._locate = lambda: address or find_device()
-        self._insecure = insecure
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
         """By the name that callers give."""
@@ -261,7 +260,7 @@ class Submitter:
     def _ask(self, name: str) -> ServedModel:
         num_breaks = self._connect().num_breaks
         address = self._locate()
-        with Context(self._keys, self._insecure) as context, Session(context, address) as session:
+        with Context(self._keys) as context, Session(context, address) as session:
             status = session.status()
             first = served_model(status, address)
             if name and name not in status.models:
@@ -273,7 +272,7 @@ class Submitter:
         with self._connecting:
             if self._connection is None:
                 self._pid = os.getpid()
-                self._connection = Multiplexer(self._locate, self._insecure, self._keys)
+                self._connection = Multiplexer(self._locate, self._keys)
                 weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
         if self._is_closed:
             self._connection.close()

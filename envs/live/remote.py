@@ -31,7 +31,6 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
 
     addresses: dict[str, str]
     """By tier."""
-    insecure: bool
     notices: tuple[str, ...]
     """What a reader of results from these nodes must know, a line each."""
 
@@ -39,11 +38,11 @@ class RemoteNodes(msgspec.Struct, frozen=True, kw_only=True):
         """A system that sends the scenario's requests to the device, as one client among others.  Raises PeerLost if a node is gone."""
         device = self.addresses["device"]
         model_dir = ensure_model(scenario.model)
-        with Context(insecure=self.insecure) as context, Session(context, device) as session:
+        with Context() as context, Session(context, device) as session:
             _check_reaches_cloud(session.status())
         manifest = load_manifest(model_dir)
         examples = load_sample(model_dir, split)
-        return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, insecure=self.insecure, waits=waits)
+        return LiveSystem(scenario, device, "", manifest, examples, profile=profile, is_guest=True, waits=waits)
 
 
 def on_running_nodes(scenario: Scenario) -> Scenario:
@@ -62,7 +61,7 @@ def as_guest(scenario: Scenario) -> Scenario:
     return replace(scenario, topology=topology, evaluation=evaluation, background=background, job=None, fit=FitJob())
 
 
-def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool = False, profile: Profile | None = None) -> RemoteNodes:
+def find_nodes(addresses: Sequence[str], scenario: Scenario, *, profile: Profile | None = None) -> RemoteNodes:
     """Check that the nodes at these addresses, in any order, serve the scenario's model to this host's key.
 
     With their `profile` only the device is needed.  To measure one, so are its edge, its cloud and the right to time stages on all three.
@@ -71,7 +70,7 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
     """
     found = dict[str, str]()
     reports = dict[str, StatusReport]()
-    with Context(insecure=insecure) as context:
+    with Context() as context:
         for address in addresses:
             with Session(context, address) as session:
                 report = session.status()
@@ -104,7 +103,7 @@ def find_nodes(addresses: Sequence[str], scenario: Scenario, *, insecure: bool =
             with Session(context, found[tier]) as session:
                 if session.status().counters.get("requests") == reports[tier].counters.get("requests"):
                     raise InvalidInput(f"requests of the device do not reach the {tier} at {found[tier]}; give the one that it uses")
-    return RemoteNodes(addresses=found, insecure=insecure, notices=tuple(notices))
+    return RemoteNodes(addresses=found, notices=tuple(notices))
 
 
 def check_versions(own: Manifest, device: StatusReport) -> None:

@@ -75,12 +75,12 @@ class LiveSystem:
     def __init__(
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
-        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, insecure: bool = False, waits: bool = False,
+        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, waits: bool = False,
         index: int = 0, keys: str = "",
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
-        `edge_address` receives the background load; empty for none.  `keys` and `insecure`: as in Context.
+        `edge_address` receives the background load; empty for none.  `keys`: as in Context.
         `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
         `waits`: the workload waits for an agent that is late.  `index`: of the device, which has its own requests in each episode.
         """
@@ -110,7 +110,7 @@ class LiveSystem:
         self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
         self._closing = False
         with ExitStack() as stack:
-            self._context = stack.enter_context(Context(keys, insecure))
+            self._context = stack.enter_context(Context(keys))
             self._device = self._context.dealer(device_address)
             stack.callback(self._device.close)
             self._edge = stack.enter_context(closing(self._context.dealer(edge_address))) if edge_address else None

@@ -58,10 +58,10 @@ def curve_key(public: str) -> bytes:
     u = (1 + y) / (1 - y). Source: RFC 7748, section 4.1.
     """
     if KEY_PATTERN.fullmatch(public) is None:
-        raise InvalidConfig(f"a key has 64 hexadecimal digits, as `drlctl keys show` prints it; got {public!r}")
+        raise InvalidConfig(f"a key has 64 hexadecimal digits; got {public!r}")
     y = int.from_bytes(bytes.fromhex(public), "little") & (2**255 - 1)
     if y % _PRIME in {0, 1, _PRIME - 1}:  # points of a small order: everybody knows their secret keys
-        raise InvalidConfig(f"{public!r} is not a key that `drlctl keys new` makes")
+        raise InvalidConfig(f"{public!r} is not a key that drlctl makes")
     return ((1 + y) * pow(1 - y, -1, _PRIME) % _PRIME).to_bytes(32, "little")
 
 

@@ -14,25 +14,33 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal, get_args
 
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.files import file_state, locked, private_temporary_dir, read_json, user_dir, user_id, write_atomically, write_json
+from drlctl.runtime.files import (
+    file_state,
+    locked,
+    machine_dir,
+    read_json,
+    user_id,
+    write_atomically,
+    write_json,
+)
 from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
 
-Role = Literal["client", "controller", "trainer", "peer", "edge", "operator", "invited"]
-"""`client`: sends requests. `controller`: decides them. `trainer`: starts training jobs, and signs bundles.
+Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
+"""`client`: sends requests. `trainer`: starts and signs training jobs.
 `peer`: a node, which passes requests and training messages on, and fetches models.
-`edge`: a node to which a device may send its requests, and with which an edge may exchange models and cached answers.
-`operator`: moves services between edges.
+`edge`: a node to which a device may send its requests, and with which an edge may exchange cached answers.
+`operator`: the controller's host, which signs releases and moves services between edges.
 `invited`: a token or a removed machine, which may only ask a controller to be admitted."""
 ROLES: tuple[Role, ...] = get_args(Role)
 
@@ -44,7 +52,6 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """Of a node that takes part in training jobs: the node's name."""
     key: str
     roles: tuple[Role, ...]
-    """Empty if the key was revoked."""
     is_self: bool = False
     """Whether it is the key of this keyring, which may do everything."""
     addresses: tuple[str, ...] = ()
@@ -53,7 +60,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_trusted(self) -> bool:
         """Whether it may do more than ask to join."""
-        return self.roles not in ((), ("invited",))
+        return self.roles != ("invited",)
 
 
 class Keyring:
@@ -64,7 +71,9 @@ class Keyring:
         try:
             self.own = OwnKey(bytes.fromhex((folder / "own.key").read_text(encoding="ascii")))
         except OSError as exc:
-            raise InvalidConfig(f"no key in {folder} ({exc.strerror}): `drlctl keys new` makes one") from exc
+            raise InvalidConfig(
+                f"no key in {folder} ({exc.strerror}): `drlctl join` with a token of `drlctl token new client` makes one"
+            ) from exc
         except ValueError as exc:
             raise InvalidConfig(f"{folder / 'own.key'} is not a secret key: {exc}") from exc
         if user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
@@ -77,32 +86,26 @@ class Keyring:
 
     def holder(self, curve_public: bytes) -> Holder | None:
         """The holder of an X25519 key; None if it may not connect, or not any more."""
-        found = self._current().get(curve_public)
-        return found if found is not None and found.roles else None
+        return self._current().get(curve_public)
 
     def has_name(self, name: str) -> bool:
         """Whether an allowed key has this name."""
-        return any(holder.name == name and holder.roles for holder in self._current().values())
+        return any(holder.name == name for holder in self._current().values())
 
     def is_trainer(self, key: str) -> bool:
         """Whether this public key is the own one, or has the role trainer."""
         return any(holder.key == key and "trainer" in holder.roles for holder in self._current().values())
-
-    def is_revoked(self, curve_public: bytes) -> bool:
-        """Whether the key was revoked. A key that is not in the list was not."""
-        found = self._current().get(curve_public)
-        return found is not None and not found.roles
 
     def edges(self) -> tuple[str, ...]:
         """The addresses of the keys with the role edge."""
         return tuple(address for holder in self._current().values() if "edge" in holder.roles for address in holder.addresses)
 
     def signers(self) -> frozenset[str]:
-        """Public keys whose signatures on bundles are trusted: the own one, and those of trainers."""
-        return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "trainer" in each.roles)})
+        """Public keys whose signatures on releases are trusted: the own one, and that of the controller's host."""
+        return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "operator" in each.roles)})
 
     def _current(self) -> dict[bytes, Holder]:
-        """X25519 key -> its holder, also of revoked keys."""
+        """X25519 key -> its holder."""
         if time.monotonic() >= self._check_at_s:
             self._check_at_s = time.monotonic() + CHECK_S
             self.refresh()
@@ -120,7 +123,7 @@ class Keyring:
         self._state = state
         try:
             allowed = read_allowed(self.folder)
-            by_key = {curve_key(each.key): each for each in allowed}
+            by_key = {curve_key(each.key): each for each in allowed if each.roles}
         except DrlctlError as exc:
             log.error("nobody else may connect: %s", exc)
             by_key = {}
@@ -128,10 +131,8 @@ class Keyring:
 
 
 def keys_dir() -> Path:
-    """The default folder of keys: $DRLCTL_KEYS, else drlctl/keys in $XDG_CONFIG_HOME or ~/.config."""
-    if explicit := os.environ.get("DRLCTL_KEYS"):
-        return Path(explicit)
-    return (user_dir("XDG_CONFIG_HOME", "~/.config") or private_temporary_dir()) / "keys"
+    """The default folder of keys: $DRLCTL_KEYS, else the one that `drlctl join` has made."""
+    return Path(os.environ.get("DRLCTL_KEYS") or machine_dir() / "keys")
 
 
 def own_key() -> OwnKey | None:
@@ -145,13 +146,12 @@ def has_key(folder: Path) -> bool:
 
 
 def make_keys(folder: Path) -> None:
-    """Write a new secret key and a token into a folder. Raises InvalidConfig if it has a key."""
+    """Write a new secret key and a token into a folder, unless it has a key."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     with locked(folder / ".lock"):
-        if has_key(folder):
-            raise InvalidConfig(f"{folder} has a key already, which `drlctl keys show` prints; remove own.key there to replace it")
-        write_atomically(folder / "http.token", secrets.token_urlsafe(24).encode())
-        write_atomically(folder / "own.key", new_seed().hex().encode())
+        if not has_key(folder):
+            write_atomically(folder / "http.token", secrets.token_urlsafe(24).encode())
+            write_atomically(folder / "own.key", new_seed().hex().encode())
 
 
 def read_token(folder: Path) -> str:
@@ -167,39 +167,14 @@ def read_token(folder: Path) -> str:
 
 
 def read_allowed(folder: Path) -> tuple[Holder, ...]:
-    """The keys of others, also revoked ones. Raises InvalidConfig."""
+    """The keys of others. Raises InvalidConfig."""
     path = folder / "allowed.json"
     return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig) if path.exists() else ()
 
 
-def allow(folder: Path, name: str, key: str, roles: tuple[Role, ...]) -> None:
-    """Allow a key to connect in these roles, in place of its earlier ones. Raises InvalidConfig for an invalid key or a name in use."""
-    curve_key(key)
-    if not name.strip():
-        raise InvalidConfig("a key needs a name, by which `drlctl keys revoke` finds it")
-    with locked(folder / ".lock"):
-        others = [each for each in read_allowed(folder) if each.key != key]
-        if any(each.name == name and each.roles for each in others):
-            raise InvalidConfig(f"another key has the name {name!r}: revoke it, or give another name")
-        write_json(folder / "allowed.json", [*others, Holder(name=name, key=key, roles=roles)])
-
-
-def change_allowed(folder: Path, change: Callable[[tuple[Holder, ...]], Iterable[Holder]]) -> None:
-    """Replace the keys of others by a function of them.  Nothing is written if they stay the same.  Raises InvalidConfig and OSError."""
-    with locked(folder / ".lock"):
-        before = read_allowed(folder)
-        if (after := tuple(change(before))) != before:
-            write_json(folder / "allowed.json", after)
-
-
-def revoke(folder: Path, name_or_key: str) -> Holder:
-    """Take all roles from a key. Raises InvalidConfig if no allowed key has this name or these digits."""
-    with locked(folder / ".lock"):
-        known = read_allowed(folder)
-        found = next((each for each in known if each.roles and name_or_key in (each.name, each.key)), None)
-        if found is None:
-            names = ", ".join(each.name for each in known if each.roles) or "none"
-            raise InvalidConfig(f"no allowed key is called {name_or_key!r}; there is {names}")
-        revoked = msgspec.structs.replace(found, roles=())
-        write_json(folder / "allowed.json", [revoked if each is found else each for each in known])
-    return revoked
+def write_allowed(folder: Path, holders: list[Holder]) -> None:
+    """Replace the keys of others, also a damaged list.  Nothing is written if they stay the same.  Raises OSError."""
+    with suppress(InvalidConfig):
+        if tuple(holders) == read_allowed(folder):
+            return
+    write_json(folder / "allowed.json", holders)

@@ -9,7 +9,7 @@ machine                                  controller
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -20,6 +20,8 @@ PublicKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Host = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z:][0-9A-Za-z:._-]{0,252}\Z")]
 """A name or an IP address."""
 MachineName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z][0-9A-Za-z._-]{0,62}\Z")]
+MemberKind = Literal[Tier, "client", "trainer"]
+"""The tier of a machine, or the role of a person, who has a key and runs no node."""
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +65,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int = 0
     name: Name
-    tier: Tier
+    tier: MemberKind
     allowed: tuple[Holder, ...] = ()
     """The content of its keyring."""
     above: tuple[ServerPlace, ...] = ()

@@ -32,10 +32,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     store_bytes: int = 4 << 30
     """Most bytes of those files on the disk."""
     listen: str = "tcp://127.0.0.1:*"
-    insecure: bool = False
-    """Allow connections to and from other hosts that are neither encrypted nor authenticated."""
     keys: FilePath = ""
-    """Folder of a keyring, as `drlctl keys new` makes it. The node then accepts only connections with keys that are allowed there."""
+    """Folder of a keyring, as `drlctl join` makes it. The node then accepts only connections with keys that are allowed there."""
     upstream: str = ""
     """Address of the node above; empty for the topmost node."""
     other_edges: tuple[str, ...] = ()
@@ -72,7 +70,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """End when standard input is closed, so that no node outlives the process that started it."""
 
     def __post_init__(self) -> None:
-        check_listen(self.listen, self.insecure, self.keys)
+        check_listen(self.listen, self.keys)
         if (self.other_edges or self.finds_edges) and self.tier != "device":
             raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":

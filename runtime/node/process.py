@@ -88,7 +88,7 @@ class NodeLoop:
         self._next_memory_s = 0.0
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
-            context = stack.enter_context(Context(config.keys, config.insecure))
+            context = stack.enter_context(Context(config.keys))
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
             self.local = stack.enter_context(closing(LocalLink(wake)))

@@ -1,7 +1,7 @@
 """Permissions on a node: the messages that it accepts from clients, controllers, trainers and other nodes.
 
 The node above and a controller only answer. Messages from below need a role if the node has keys, and the role belongs to the key that
-authenticated the connection. Without keys, the sender is a process of this host or of a trusted network, and may send all of them.
+authenticated the connection. Without keys, the sender is a process of this host, and may send all of them.
 """
 
 from __future__ import annotations
@@ -66,7 +66,6 @@ _PARTS = (TensorPart, PartTaken)
 _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery),
-    "controller": (StatusQuery,),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
     "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
     "edge": (CacheQuery, OfferQuery),
@@ -114,19 +113,19 @@ class Permissions:
         kind = type(message)
         if not any(kind in ALLOWED[role] for role in sender.roles):
             needed = " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds) or "another node"
-            return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}: see `drlctl keys allow`"
+            return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}"
         claimed = _claimed_name(message)
         if claimed in {"", sender.name}:
             return ""
         if self._tier == "cloud" and not keyring.has_name(claimed):
             return ""  # an edge passes on messages of devices that this node does not know
-        return f"{sender.name} may not take part in a job as {claimed!r}: give its key the name of its node with `drlctl keys allow`"
+        return f"{sender.name} may not take part in a job as {claimed!r}"
 
 
 def trusts_edge(keyring: Keyring | None, address: str) -> bool:
     """Whether a node may use an edge that somebody else has named: if the key in its address has the role edge.
 
-    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other hosts, unless it is `insecure`.
+    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other hosts.
     """
     key = split_address(address)[1]
     if keyring is None:

@@ -69,18 +69,17 @@ class FitSession:
         *,
         start: Sequence[np.ndarray] = (),
         keys: str = "",
-        insecure: bool = False,
     ) -> None:
         """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
 
-        `start`: the first weights of the job's model (model.py). `keys` and `insecure` as for a Context.
+        `start`: the first weights of the job's model (model.py). `keys` as for a Context.
         """
         self._start = start
         self.job = job
         self._places = dict(places)
         self._is_gone = is_gone
         self._stack = ExitStack()
-        context = self._stack.enter_context(Context(keys, insecure))
+        context = self._stack.enter_context(Context(keys))
         self._keyring = context.keyring
         self._invitation: FitInvite | None = None
         self._signed_at_s = 0.0

@@ -53,10 +53,10 @@ class Multiplexer:
     """A thread that owns the socket, sends requests, and completes their futures.  Any thread or signal handler may call it.
 
     `find_address` gives the device's address, or raises a DrlctlError.  It is asked again while there is no connection.
-    `insecure` and `keys` as in Context.  Raises InvalidConfig for an address that cannot be used.
+    `keys` as in Context.  Raises InvalidConfig for an address that cannot be used.
     """
 
-    def __init__(self, find_address: Callable[[], str], insecure: bool, keys: str = "") -> None:
+    def __init__(self, find_address: Callable[[], str], keys: str = "") -> None:
         self.is_connected = False
         self.num_breaks = 0
         """Connections that have ended.  After each, the device may be another process."""
@@ -68,7 +68,7 @@ class Multiplexer:
         self._unsent: deque[_OpenRequest] = deque()
         self._sent: dict[int, _OpenRequest] = {}
         with contextlib.ExitStack() as stack:
-            self._context = stack.enter_context(Context(keys, insecure))
+            self._context = stack.enter_context(Context(keys))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
             self._use(self._context.dealer(find_address(), is_watched=True))
             stack.callback(lambda: self._dealer.close())  # noqa: PLW0108  # it may be another one by then

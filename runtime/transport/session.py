@@ -51,7 +51,7 @@ def session_ids() -> itertools.count[int]:
 def no_connection(address: str, waited_s: float) -> PeerLost:
     """The error for a node that was not reached.  A node that does not allow a key gives no reason, so the message names that one too."""
     has_key = bool(split_address(address)[1])
-    hint = ", and is the key of `drlctl keys show` allowed there?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
+    hint = ", and are you a member of its site?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
     return PeerLost(f"no connection to {address} within {waited_s:g} s; is the node running{hint}")
 
 

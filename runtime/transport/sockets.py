@@ -80,19 +80,14 @@ _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 """As integers, because pyzmq's multipart functions combine enumeration members for every frame, which takes longer than sending it."""
 
 
-def check_listen(address: str, insecure: bool, keys: str = "") -> None:
+def check_listen(address: str, keys: str = "") -> None:
     """Raise InvalidConfig for a port that does not exist.
 
-    Also for an address that other hosts can reach, without `keys`, the folder of a keyring, unless `insecure` allows it.
+    Also for an address that other hosts can reach, without `keys`, the folder of a keyring.
     """
     _check_port(address)
-    if insecure or keys or is_local(address):
-        return
-    raise InvalidConfig(
-        f"other hosts can reach {address}, so connections need keys: run `drlctl keys new` here, and then"
-        f" `drlctl keys allow NAME KEY --role ROLE` for each host or user that may connect. Or listen on 127.0.0.1, or let anybody"
-        f" connect with --insecure (`insecure` in a configuration file)"
-    )
+    if not keys and not is_local(address):
+        raise InvalidConfig(f"other hosts can reach {address}, so connections need keys: listen on 127.0.0.1, or use `drlctl join`")
 
 
 def is_local(address: str) -> bool:
@@ -163,13 +158,11 @@ class Context:
     """The ZeroMQ context of a process, with one I/O thread for all sockets.
 
     `keys`: folder of a keyring. If given, a router accepts only connections with keys that are allowed there.
-    `insecure`: allow connections without encryption to other hosts.
     """
 
-    def __init__(self, keys: str = "", insecure: bool = False) -> None:
+    def __init__(self, keys: str = "") -> None:
         self._context = zmq.Context()
         self._context.set(ZERO_COPY_RECV, 0)
-        self._insecure = insecure
         self.keyring = Keyring(Path(keys)) if keys else None
 
     def router(
@@ -184,8 +177,8 @@ class Context:
         `max_part_bytes`: more for other programs, which do not send frames in parts. `max_unread`: messages of a peer that it holds.
         `stranger_bytes`: the budget of all peers that are not yet trusted (guard.py). The first message of a peer must fit into it.
         """
-        if self.keyring is None and not is_local(address):
-            log.warning("INSECURE: anybody who reaches %s can use this process and read its messages", address)
+        if self.keyring is None:
+            check_listen(address)
         return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
 
     def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None, has_heartbeats: bool = False) -> Dealer:
@@ -196,13 +189,13 @@ class Context:
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
         """
         key = split_address(address)[1]
-        if not (key or self._insecure or is_local(address)):
+        if not (key or is_local(address)):
             raise InvalidConfig(
-                f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as the node there prints it when it starts,"
-                f" or connect without encryption with --insecure"
+                f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as the node there prints it when it starts"
             )
-        keyring = (self.keyring or Keyring(keys_dir())) if key and own is None else None
-        return Dealer(self._context, address, keyring, is_watched, own, has_heartbeats)
+        if key and own is None:
+            own = (self.keyring or Keyring(keys_dir())).own
+        return Dealer(self._context, address, is_watched, own, has_heartbeats)
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -330,15 +323,12 @@ class Dealer:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
-        keyring: Keyring | None = None,
         is_watched: bool = False,
         own: OwnKey | None = None,
         has_heartbeats: bool = False,
     ) -> None:
         place, key = split_address(address)
-        self._keyring = keyring
-        own = keyring.own if keyring is not None else own
-        self._key = curve_key(key) if own is not None else b""
+        server_key = curve_key(key) if own is not None else b""
         self.handle = self._socket = _socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         if has_heartbeats:
@@ -348,7 +338,7 @@ class Dealer:
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
         if own is not None:
-            use_keys(self._socket, own, self._key)
+            use_keys(self._socket, own, server_key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED) if is_watched else None
         """Closed with the socket."""
         try:
@@ -369,21 +359,16 @@ class Dealer:
         """The socket, and its monitor if it has one."""
         return [self] if self.monitor is None else [self, self.monitor]
 
-    @property
-    def _is_revoked(self) -> bool:
-        """Whether the key of the peer was revoked here."""
-        return self._keyring is not None and self._keyring.is_revoked(self._key)
-
     def recv(self) -> list[Frame] | None:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
             self._progress.received()
-        return None if frames is None or self._is_revoked else frames
+        return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
-        """Queue a message; False if the peer is not connected, its key was revoked, or its queue is full."""
-        is_sent = not self._is_revoked and _send(self._socket, frames)
+        """Queue a message; False if the peer is not connected, or its queue is full."""
+        is_sent = _send(self._socket, frames)
         if is_sent:
             self._progress.sent(num_bytes(frames))
         return is_sent

@@ -27,7 +27,7 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "profile", "train", "fit", "up", "init", "serve", "join", "token", "keys", "remove", "release", "rollback", "move",
+    "demo", "doctor", "profile", "train", "fit", "up", "init", "serve", "join", "token", "remove", "release", "rollback", "move",
     "status",
     "infer", "frigate", "evaluate", "report", "study", "models",
 )  # fmt: skip

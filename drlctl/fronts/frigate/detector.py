@@ -23,7 +23,7 @@ ASK_AGAIN_S = 5.0
 
 
 class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of the server.  Raises InvalidConfig for an address that other hosts can reach, unless `insecure` allows it."""
+    """The settings of the server.  Raises InvalidConfig for an address that other hosts can reach."""
 
     listen: str
     model: str = ""
@@ -34,13 +34,12 @@ class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_similarity: float = 1.0
     received: Path | None = None
     """Folder for the model files that Frigate sends; None: it may send none."""
-    insecure: bool = False
 
     def __post_init__(self) -> None:
-        if not self.insecure and not is_local(self.listen):
+        if not is_local(self.listen):
             raise InvalidConfig(
                 f"other hosts can reach {self.listen}, and Frigate's protocol has no keys; listen on ipc://PATH or on 127.0.0.1,"
-                " or let anybody send frames with --insecure"
+                " and run this command on Frigate's host"
             )
 
 

@@ -60,7 +60,7 @@ class FrigateServer:
         self._open: list[_OpenRequest] = []
         self._is_stopping = False
         with ExitStack() as stack:
-            context = stack.enter_context(Context(insecure=config.insecure))
+            context = stack.enter_context(Context())
             self._router = stack.enter_context(closing(context.router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
             self._waker = stack.enter_context(closing(Waker()))
             self._threads = ThreadPoolExecutor(MAX_OPEN, "frigate")

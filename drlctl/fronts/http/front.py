@@ -28,7 +28,7 @@ class HttpFront:
 
         `device`: the address on which it listens.  `keys`: the folder of its keys.  `local`: its link, if it runs in this process.
         """
-        self._client = AsyncClient(from_this_host(device), insecure=True, keys=keys)
+        self._client = AsyncClient(from_this_host(device), keys=keys)
         if local is not None:
             send_through(self._client, local)
         self._api.open(self._client, models)

@@ -42,11 +42,6 @@ def site_dir() -> Path:
     return lasting_site_dir()
 
 
-def machine_dir() -> Path:
-    """The folder of a machine that has joined a site: $DRLCTL_MACHINE, else `machine` beside the folder of the user's models."""
-    return Path(os.environ.get("DRLCTL_MACHINE") or models_dir().with_name("machine"))
-
-
 def measured_dir(site: Path) -> Path:
     """The folder of a site's recorded requests (drlctl/serving/controller/recorder.py)."""
     return site / "measured"

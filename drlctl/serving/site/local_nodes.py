@@ -5,10 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
+from drlctl.runtime.files import machine_dir
 from drlctl.runtime.keys.identity import with_key
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.transport.sockets import from_this_host
-from drlctl.serving.site.folder import NODE_NAME, is_occupied, is_served, machine_dir, site_dir
+from drlctl.serving.site.folder import NODE_NAME, is_occupied, is_served, site_dir
 from drlctl.serving.site.machine import Machine, read_machine
 from drlctl.serving.site.members import has_members, read_members
 
@@ -51,7 +52,9 @@ def find_processes() -> tuple[dict[str, str], str]:
         folders = [machine_dir()]
     else:
         raise PeerLost(NOTHING_RUNS)
-    nodes = {machines[folder].membership.name: _format_address(folder, machines[folder]) for folder in folders}
+    nodes = {
+        machines[folder].membership.name: _format_address(folder, machines[folder]) for folder in folders if not machines[folder].is_person
+    }
     return nodes | {"controller": controller}, str(keys)
 
 

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
 from drlctl.runtime.files import locked, read_json, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import Keyring, change_allowed, has_key, make_keys
-from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
+from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, write_allowed
+from drlctl.runtime.messages import TIERS, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
@@ -82,6 +82,11 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         return tcp_address(self.controller_host, self.controller_port, self.controller_key)
 
     @property
+    def is_person(self) -> bool:
+        """Whether it has joined as a client or a trainer, and so runs no node."""
+        return self.membership.tier not in TIERS
+
+    @property
     def listen(self) -> str:
         """The address on which its node listens."""
         if self.membership.tier == "device":
@@ -115,7 +120,7 @@ def read_machine(folder: Path) -> Machine | None:
 def save_machine(folder: Path, machine: Machine) -> None:
     """Write its keyring, which a running node follows, and then its file.  Raises OSError."""
     above = {server.key: machine.addresses(server) for server in machine.membership.above}
-    change_allowed(folder / "keys", lambda _: [replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed])
+    write_allowed(folder / "keys", [replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed])
     if machine != read_machine(folder):
         write_json(folder / MACHINE_NAME, machine)
 
@@ -170,6 +175,11 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
         with contextlib.suppress(NotAllowed, PeerLost):
             return _join(folder, token, name, hosts, GLANCE_S)
+    if token.tier != known.membership.tier:
+        raise InvalidConfig(
+            f"{folder} has joined as {known.membership.tier}, and the token is for a new {token.tier}:"
+            f" run `drlctl remove {known.membership.name}` on the controller's host first, or give another --folder"
+        )
     return known
 
 

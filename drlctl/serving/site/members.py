@@ -1,10 +1,10 @@
-"""The machines and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
+"""The members and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, unknown_name
 from drlctl.runtime.files import locked, read_json, write_json
 from drlctl.runtime.keys.identity import curve_key, is_signed
-from drlctl.runtime.keys.keyring import Holder, Role, change_allowed, read_allowed
-from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace, Tier
+from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
+from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
+from drlctl.runtime.messages.site import MemberKind
 from drlctl.serving.site.tokens import to_sign
 
 MEMBERS_NAME = "members.json"
@@ -23,23 +24,25 @@ REMEMBERED_S = 7 * 86400.0
 """Time after its expiry in which the holder of a token still hears why it does not work."""
 CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
 """Of the controller's key on every machine."""
-ROLES_OF_PEERS: dict[tuple[Tier, Tier], tuple[Role, ...]] = {
+ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
     ("device", "edge"): ("edge",),
     ("edge", "device"): ("peer",),
     ("edge", "edge"): ("edge",),
     ("cloud", "edge"): ("peer",),
 }
 """(Tier of a machine, tier of another) -> the roles of the other one there."""
-ROLES_ON_DIRECT_ROUTE: dict[tuple[Tier, Tier], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
+ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
+ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {"client": ("client",), "trainer": ("client", "trainer")}
+"""Kind of a person -> the roles of its key on every machine."""
 HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
 
 
 class Member(msgspec.Struct, kw_only=True):
-    """A machine that has joined."""
+    """A machine or a person that has joined."""
 
     name: str
     key: str
-    tier: Tier
+    tier: MemberKind
     place: Place | None = None
     """Of a server, once it has started."""
     token: str = ""
@@ -50,7 +53,7 @@ class Invitation(msgspec.Struct, kw_only=True):
     """The controller's record of a token.  It has no secret."""
 
     key: str
-    tier: Tier
+    tier: MemberKind
     expires_at_s: float
     max_uses: int = 1
     used_by: list[str] = []
@@ -82,16 +85,22 @@ class Members(msgspec.Struct, kw_only=True):
     has_open_pages: bool = False
     """Whether the pages have neither HTTPS nor a password, as in `drlctl up`.  Only this host may then reach them."""
     machines: list[Member] = []
+    people: list[Member] = []
     invitations: list[Invitation] = []
     removed: list[str] = []
     """Keys that never join again."""
 
-    def machine(self, key: str) -> Member | None:
-        """The machine with this key."""
-        return next((machine for machine in self.machines if machine.key == key), None)
+    @property
+    def everybody(self) -> list[Member]:
+        """Machines and people."""
+        return [*self.machines, *self.people]
 
-    def admit(self, token_key: str, query: JoinQuery, others: Sequence[Holder], now_s: float) -> Member:
-        """Add the machine that has connected with a token's key.  `others` as in `by_hand`.  Raises NotAllowed and InvalidConfig."""
+    def machine(self, key: str) -> Member | None:
+        """The machine or person with this key."""
+        return next((member for member in self.everybody if member.key == key), None)
+
+    def admit(self, token_key: str, query: JoinQuery, controller_key: str, now_s: float) -> Member:
+        """Add the machine that has connected with a token's key.  Raises NotAllowed and InvalidConfig."""
         invitation = next((one for one in self.invitations if one.key == token_key), None)
         if invitation is None:
             raise NotAllowed(f"the controller does not know this token; {HOW_TO_INVITE}")
@@ -102,26 +111,30 @@ class Members(msgspec.Struct, kw_only=True):
             return known
         if trouble := invitation.trouble(now_s):
             raise NotAllowed(f"the token {invitation.id} {trouble}; {HOW_TO_INVITE}")
-        if curve in {curve_key(key) for key in (*self.keys, *(other.key for other in others))}:
+        if curve in {curve_key(key) for key in (*self.keys, controller_key)}:
             raise NotAllowed("the controller knows this key already, and a machine needs a new one")
-        machine = self.add(query.name, query.key, invitation.tier, [other.name for other in others])
+        machine = self.add(query.name, query.key, invitation.tier)
         machine.token = invitation.id
         invitation.used_by.append(machine.name)
         return machine
 
-    def add(self, name: str, key: str, tier: Tier, taken: Iterable[str] = ()) -> Member:
-        """Add a machine.  Its name gets a number if it is in use or `taken`."""
-        taken = {"controller", *taken, *(machine.name for machine in self.machines)}
+    def add(self, name: str, key: str, tier: MemberKind) -> Member:
+        """Add a machine or a person.  Its name gets a number if it is in use."""
+        taken = {"controller", *(member.name for member in self.everybody)}
         names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
-        self.machines.append(Member(name=next(free for free in names if free not in taken), key=key, tier=tier))
-        return self.machines[-1]
+        member = Member(name=next(free for free in names if free not in taken), key=key, tier=tier)
+        self._get_list(tier).append(member)
+        return member
+
+    def _get_list(self, tier: MemberKind) -> list[Member]:
+        return self.machines if tier in TIERS else self.people
 
     def remove(self, name: str) -> Member:
-        """Remove a machine, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""
-        machine = next((machine for machine in self.machines if machine.name == name), None)
+        """Remove a machine or a person, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""
+        machine = next((machine for machine in self.everybody if machine.name == name), None)
         if machine is None:
-            raise InvalidInput(unknown_name("machine", name, [machine.name for machine in self.machines]))
-        self.machines.remove(machine)
+            raise InvalidInput(unknown_name("machine", name, [member.name for member in self.everybody]))
+        self._get_list(machine.tier).remove(machine)
         self.removed.append(machine.key)
         for invitation in self.invitations:
             invitation.is_revoked |= invitation.id == machine.token
@@ -136,40 +149,34 @@ class Members(msgspec.Struct, kw_only=True):
         return invitation
 
     def invite(self, invitation: Invitation, now_s: float) -> None:
-        """Add a token, and forget those that expired long ago."""
-        self.invitations = [*(one for one in self.invitations if now_s < one.expires_at_s + REMEMBERED_S), invitation]
+        """Add a token, and forget those that expired long ago.  Those of people stay, so that the owner sees who has a key."""
+        of_people = {person.token for person in self.people}
+        kept = [one for one in self.invitations if now_s < one.expires_at_s + REMEMBERED_S or one.id in of_people]
+        self.invitations = [*kept, invitation]
 
     # ------------------------------------------------------------ keyrings
 
     @property
     def keys(self) -> set[str]:
         """The keys of tokens and machines, also of removed ones."""
-        return {*self.removed, *(machine.key for machine in self.machines), *(one.key for one in self.invitations)}
+        return {*self.removed, *(member.key for member in self.everybody), *(one.key for one in self.invitations)}
 
-    def by_hand(self, allowed: Iterable[Holder]) -> list[Holder]:
-        """The entries of the controller's keyring that `drlctl keys allow` has made.  They hold on every machine."""
-        own = self.keys
-        return [holder for holder in allowed if holder.key not in own and holder.roles != ("invited",)]
+    def _list_keys_of_people(self) -> list[Holder]:
+        return [Holder(name=person.name, key=person.key, roles=ROLES_OF_PEOPLE[person.tier]) for person in self.people]
 
-    def follow_revocations(self, allowed: Iterable[Holder]) -> None:
-        """Remove the machines whose keys `drlctl keys revoke` has revoked, and revoke such tokens."""
-        revoked = {holder.key for holder in allowed if not holder.roles}
-        for name in [machine.name for machine in self.machines if machine.key in revoked]:
-            self.remove(name)
-        for invitation in self.invitations:
-            invitation.is_revoked |= invitation.key in revoked
-
-    def keyring(self, allowed: Iterable[Holder]) -> list[Holder]:
-        """The controller's keyring, given its former content.  A removed machine may still connect, to hear that it was removed."""
+    def keyring(self) -> list[Holder]:
+        """The controller's keyring.  A removed machine may still connect, to hear that it was removed."""
         return [
-            *self.by_hand(allowed),
+            *self._list_keys_of_people(),
             *(Holder(name=machine.name, key=machine.key, roles=("peer",)) for machine in self.machines),
             *(Holder(name=f"token {one.id}", key=one.key, roles=("invited",)) for one in self.invitations),
             *(Holder(name=f"removed machine {key[:8]}", key=key, roles=("invited",)) for key in self.removed),
         ]
 
-    def membership(self, machine: Member, controller_key: str, others: Sequence[Holder], *, has_direct_route: bool = False) -> Membership:
-        """What a machine may know of the site.  `others` as in `by_hand`."""
+    def membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
+        """What a machine may know of the site."""
+        if machine.tier not in TIERS:
+            return Membership(name=machine.name, tier=machine.tier)
         roles_of_peers = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if has_direct_route else {})
         peers = [
             Holder(name=other.name, key=other.key, roles=roles)
@@ -179,7 +186,9 @@ class Members(msgspec.Struct, kw_only=True):
         tiers_above = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
         above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
-        return Membership(name=machine.name, tier=machine.tier, allowed=(controller, *others, *peers), above=tuple(above))
+        return Membership(
+            name=machine.name, tier=machine.tier, allowed=(controller, *self._list_keys_of_people(), *peers), above=tuple(above)
+        )
 
 
 def seen_from(place: Place, source: str) -> Place:
@@ -216,8 +225,7 @@ def changing_members(folder: Path) -> Iterator[Members]:
     with locked(folder / ".members.lock"):
         members = read_members(folder)
         before = msgspec.json.encode(members)
-        members.follow_revocations(read_allowed(folder / "keys"))
         yield members
         if msgspec.json.encode(members) != before:
             write_json(folder / MEMBERS_NAME, members)
-        change_allowed(folder / "keys", members.keyring)
+        write_allowed(folder / "keys", members.keyring())

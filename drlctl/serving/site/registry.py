@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import DrlctlError, NotAllowed
 from drlctl.runtime.files import file_state
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.keys.keyring import Holder, Keyring, read_allowed
+from drlctl.runtime.keys.keyring import Holder, Keyring
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Membership, MembershipQuery, Message, NodeReport, Observation, Place, Refused
 from drlctl.serving.site.members import MEMBERS_NAME, Member, Members, changing_members, seen_from
 
@@ -53,6 +53,8 @@ class Registry:
                 raise NotAllowed(REMOVED if sender.key in self.removed else f"{sender.name} is not a machine of this site")
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
+        if machine in self._members.people:
+            return replace(self._membership(machine), request_id=query.request_id)
         self._followers[machine.key] = peer, query, source
         self._told[machine.key] = self._membership(machine)
         return replace(self._told[machine.key], request_id=query.request_id)
@@ -91,12 +93,11 @@ class Registry:
         return [*gone, *((self._followers[key][0], told) for key, told in self._told.items() if told != before[key])]
 
     def _admit(self, token_key: str, query: JoinQuery) -> Membership:
-        own = Holder(name="controller", key=self._key, roles=())
         with changing_members(self._folder) as members:
-            num_before = len(members.machines)
-            machine = members.admit(token_key, query, [own, *members.by_hand(read_allowed(self._folder / "keys"))], time.time())
+            num_before = len(members.everybody)
+            machine = members.admit(token_key, query, self._key, time.time())
         self._use(members)
-        if len(members.machines) > num_before:
+        if len(members.everybody) > num_before:
             log_state("a machine has joined", {"name": machine.name, "tier": machine.tier})
         return self._membership(machine)
 
@@ -106,7 +107,6 @@ class Registry:
         with changing_members(self._folder) as members:
             for machine in members.machines:
                 machine.place = self._place(machine)
-        self._others = members.by_hand(read_allowed(self._folder / "keys"))
         self._use(members)
         self._state = state
 
@@ -125,7 +125,7 @@ class Registry:
 
     def _membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self._members  # a device hears of no other device
-        return members.membership(machine, self._key, self._others, has_direct_route=self._has_direct_route)
+        return members.membership(machine, self._key, has_direct_route=self._has_direct_route)
 
     def _files(self) -> object:
         return file_state(self._folder / MEMBERS_NAME), file_state(self._folder / "keys" / "allowed.json")

@@ -13,8 +13,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.messages import Tier
-from drlctl.runtime.messages.site import Host
+from drlctl.runtime.messages.site import Host, MemberKind
 
 MAX_HOSTS = 4
 _Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -23,7 +22,7 @@ _Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 class Token(msgspec.Struct, frozen=True, array_like=True):
     """The content of a token."""
 
-    tier: Tier
+    tier: MemberKind
     """For people.  The controller's own record decides."""
     controller: _Key
     """Its public key."""

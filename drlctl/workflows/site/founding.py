@@ -16,8 +16,9 @@ from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, read_allowed
+from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.ip_version import hosts_for_others
@@ -108,7 +109,7 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
     """Make a site's folder, or change what is given of an existing one.  The arguments are as in Members.  Raises InvalidConfig."""
     if listen and not port_of(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
-    check_listen(listen, insecure=False, keys=str(folder))
+    check_listen(listen, keys=str(folder))
     for host in hosts:
         check_host(host)
     if http:
@@ -164,7 +165,7 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
             controller_key=controller_key,
             controller_host=host_of(from_this_host(members.listen)),
             controller_port=port_of(members.listen),
-            membership=members.membership(member, controller_key, members.by_hand(read_allowed(folder / "keys"))),
+            membership=members.membership(member, controller_key),
             options=(known.options if known is not None else NodeOptions()).changed(options),
         )
         node_config(folder / subfolder, machine)
@@ -199,7 +200,7 @@ def edge_address(folder: Path, name: str) -> str:
     return addresses[name]
 
 
-def new_token(folder: Path, tier: Tier, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
+def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
     """A token, and the controller's record of it.  Raises InvalidConfig."""
     seed = new_seed()
     invitation = Invitation(key=OwnKey(seed).public, tier=tier, expires_at_s=time.time() + valid_s, max_uses=max_uses)

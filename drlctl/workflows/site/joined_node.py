@@ -46,6 +46,8 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     scenario = parse_description(description)
     membership = machine.membership
     options = machine.options
+    if membership.tier not in TIERS:
+        raise InvalidConfig(f"a {membership.tier} runs no node; for this option, join with the token of a device, an edge or a cloud")
     is_device = membership.tier == "device"
     listen = machine.listen
     if not is_device and not port_of(listen):

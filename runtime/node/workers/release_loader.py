@@ -197,7 +197,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         release = read_release(data)
         keys = self._config.signers_dir
         if keys is not None and not is_signed_by(data, Keyring(keys).signers()):
-            raise InvalidRelease("no trusted key has signed the release: allow its signer with `drlctl keys allow NAME KEY --role trainer`")
+            raise InvalidRelease("no trusted key has signed the release; expected that of the site's controller")
         needs_restart = self._configurator is not None and not self._configurator.fits(release.description)
         if needs_restart and not self._hashes:  # the node is still starting
             raise OtherConfiguration(release)

@@ -50,7 +50,7 @@ def read_invitation(keyring: Keyring | None, invite: FitInvite) -> Terms:
     Such a job sends no examples and no activations (NO_OWN_DATA in runtime/messages/training_job.py). Raises NotAllowed.
     """
     if keyring is None or not keyring.is_trainer(invite.key) or not is_signed(_PURPOSE + invite.terms, invite.signature, invite.key):
-        raise NotAllowed("no key with the role trainer on this device has signed the job: see `drlctl keys allow`")
+        raise NotAllowed("no key with the role trainer on this device has signed the job: see `drlctl token new trainer`")
     try:
         terms = msgspec.msgpack.decode(invite.terms, type=Terms)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:

@@ -143,12 +143,11 @@ def test_other_hosts_need_a_certificate_and_keys(tmp_path: Path, certificate: Pa
     def config(**options: object) -> PagesConfig:
         return PagesConfig(address="0.0.0.0:0", **options)  # type: ignore[arg-type]
 
-    with pytest.raises(InvalidConfig, match="drlctl keys new"):
+    with pytest.raises(InvalidConfig, match="a token"):
         config(certificate=certificate)
-    with pytest.raises(InvalidConfig, match="openssl req"):
+    with pytest.raises(InvalidConfig, match="a certificate"):
         config(keys=tmp_path)
     config(keys=tmp_path, certificate=certificate)
-    config(insecure=True)
 
 
 def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> None:

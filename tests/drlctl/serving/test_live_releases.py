@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -36,14 +36,17 @@ from drlctl.serving.device_policy import PolicyLoader
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.node_metrics import NodeHealth
+from drlctl.serving.site.members import changing_members
 from drlctl.serving.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
 from drlctl.system.client import Client
 from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import RolloutEnd, end_of
 from drlctl.workflows.site import moving
+from drlctl.workflows.site.founding import prepare_site
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, until
+from tests.keys import allow
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 from tests.runtime.node.test_process import serving
 
@@ -173,10 +176,12 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
 
 
 @pytest.mark.live
-def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_again(site: Path) -> None:
+def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again(site: Path) -> None:
     keys, store = site.parent / "keys", site.parent / "store"
     make_keys(keys)
-    allow(site / "keys", "edge", Keyring(keys).own.public, ("peer",))
+    prepare_site(site)
+    with changing_members(site) as members:
+        members.add("edge", Keyring(keys).own.public, "edge")
     file = ReleaseFolder(site).read(1).file
     job = LoadRelease(ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0))
     with daemon(site) as controller, Context(str(keys)) as context:
@@ -188,9 +193,9 @@ def test_a_node_takes_models_only_from_a_trainer_and_fetches_a_damaged_file_agai
                 until(lambda: bool(loader.done), 30.0)
                 return loader.done[0].error
 
-        allow(keys, "site", Keyring(site / "keys").own.public, ("controller",))
-        assert "no trusted key has signed" in error()
         allow(keys, "site", Keyring(site / "keys").own.public, ("trainer",))
+        assert "no trusted key has signed" in error()
+        allow(keys, "site", Keyring(site / "keys").own.public, ("operator",))
         assert error() == ""
         for path in store.iterdir():
             path.write_bytes(b"damaged")

@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
-from drlctl.runtime.keys.keyring import Keyring, Role, allow, make_keys
+from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
@@ -29,6 +29,7 @@ from drlctl.runtime.topology import TierConfig, Topology, without_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.system.move import Moved, move
+from tests.keys import allow
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import release_move

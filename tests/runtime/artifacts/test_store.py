@@ -167,7 +167,7 @@ def test_any_operations_keep_the_store_valid(
 
 @pytest.mark.parametrize("path", ["/etc/passwd", "../secret", "link"])
 def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(digits_model: Path, tmp_path: Path, path: str) -> None:
-    """Neither the store, which hands files on to other nodes, nor the engine opens it."""
+    """The engine does not open it."""
     model = tmp_path / "model"
     shutil.copytree(digits_model, model)
     (tmp_path / "secret").write_bytes(b"secret")

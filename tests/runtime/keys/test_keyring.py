@@ -8,7 +8,8 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
-from drlctl.runtime.keys.keyring import CHECK_S, ROLES, Keyring, allow, make_keys, read_allowed, revoke
+from drlctl.runtime.keys.keyring import CHECK_S, ROLES, Keyring, make_keys
+from tests.keys import allow, revoke
 from tests.runtime.live_helpers import wait_until
 
 OTHER = OwnKey(new_seed()).public
@@ -23,15 +24,14 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 def test_a_running_process_notices_changes(folder: Path) -> None:
-    """An allowed key has its roles, a revoked one has none, and is known as revoked."""
+    """An allowed key has its roles, and a revoked one is unknown."""
     ring = Keyring(folder)
     assert ring.holder(curve_key(OTHER)) is None
-    assert not ring.is_revoked(curve_key(OTHER))
     allow(folder, "edge", OTHER, ("peer",))
     wait_until(lambda: ring.holder(curve_key(OTHER)) is not None, "the key to be known", 10 * CHECK_S)
     assert ring.holder(curve_key(OTHER)).roles == ("peer",)  # type: ignore[union-attr]
-    assert revoke(folder, "edge").key == OTHER
-    wait_until(lambda: ring.is_revoked(curve_key(OTHER)), "the key to be revoked", 10 * CHECK_S)
+    revoke(folder, "edge")
+    wait_until(lambda: ring.holder(curve_key(OTHER)) is None, "the key to be revoked", 10 * CHECK_S)
 
 
 def test_the_own_key_may_do_everything(folder: Path) -> None:
@@ -56,18 +56,9 @@ def test_files_are_secret(folder: Path) -> None:
     assert {path.stat().st_mode & 0o077 for path in (folder, *folder.iterdir())} == {0}
 
 
-def test_mistakes_are_named(folder: Path, tmp_path: Path) -> None:
-    """A second key, a name in use, none, an unknown name, and a folder without a key."""
-    with pytest.raises(InvalidConfig, match="has a key already"):
-        make_keys(folder)
-    allow(folder, "edge", OTHER, ("peer",))
-    with pytest.raises(InvalidConfig, match="another name"):
-        allow(folder, "edge", OwnKey(new_seed()).public, ("peer",))
-    with pytest.raises(InvalidConfig, match="needs a name"):
-        allow(folder, "", OwnKey(new_seed()).public, ("peer",))
-    with pytest.raises(InvalidConfig, match="there is edge"):
-        revoke(folder, "egde")
-    with pytest.raises(InvalidConfig, match="drlctl keys new"):
+def test_a_key_is_never_replaced_and_a_missing_one_is_named(folder: Path, tmp_path: Path) -> None:
+    before = Keyring(folder).own.public
+    make_keys(folder)
+    assert Keyring(folder).own.public == before
+    with pytest.raises(InvalidConfig, match="drlctl token new client"):
         Keyring(tmp_path)
-    allow(folder, "cloud", OTHER, ("client",))
-    assert [(holder.name, holder.roles) for holder in read_allowed(folder)] == [("cloud", ("client",))]

@@ -9,10 +9,11 @@ import pytest
 
 from drlctl.runtime.errors import NotAllowed, PeerLost
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
+from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import FitJob, FitStart
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.keys import allow, revoke
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import config, serving
 

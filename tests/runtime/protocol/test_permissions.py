@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from drlctl.runtime.keys.identity import OwnKey, new_seed, with_key
-from drlctl.runtime.keys.keyring import Holder, Keyring, Role, allow, make_keys
+from drlctl.runtime.keys.keyring import Holder, Keyring, Role, make_keys
 from drlctl.runtime.messages import (
     CacheQuery,
     ChunkQuery,
@@ -33,6 +33,7 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.protocol.permissions import ALLOWED, Permissions, trusts_edge
+from tests.keys import allow
 
 DECISION = Decision(model="m", variant="fp32", cuts=(0, 0), exit=0)
 SUBMIT = Submit(request_id=1, model="m", deadline_s=1.0)
@@ -48,7 +49,7 @@ def keyring(tmp_path_factory: pytest.TempPathFactory) -> Keyring:
     folder = tmp_path_factory.mktemp("keys") / "keys"
     make_keys(folder)
     for name, key in KEYS.items():
-        allow(folder, name, key, ("controller",) if name == "boss" else ("peer",))
+        allow(folder, name, key, ("peer",))
     return Keyring(folder)
 
 
@@ -66,7 +67,7 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (SUBMIT, {"client"}),
         (WORK, {"peer"}),
         (START, {"trainer"}),
-        (StatusQuery(request_id=1), {"client", "controller", "trainer", "peer", "operator"}),
+        (StatusQuery(request_id=1), {"client", "trainer", "peer", "operator"}),
         (ManifestQuery(request_id=1, model="m"), {"client", "trainer"}),
         (ChunkQuery(sha256="a" * 64, offset=0), set()),
         (Leaving(), {"peer"}),

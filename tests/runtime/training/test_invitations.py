@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart, Message
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
 from drlctl.runtime.protocol.identity import Identity
@@ -22,6 +22,7 @@ from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Prepare
 from drlctl.runtime.training.participant import ORPHANED_S, Participant
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+from tests.keys import allow
 
 TRAINER, EDGE, STRANGER = (OwnKey(bytes([number]) * 32) for number in (1, 2, 3))
 JOB = FitJob(name="j", model="products", data=DataSpec(source="stock", partition="own", num_clients=1))

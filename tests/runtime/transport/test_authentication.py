@@ -10,9 +10,10 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import split_address, with_key
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys, revoke
+from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.sockets import CURVE_BYTES, PART_BYTES, Context, Dealer, Poller, Router
+from tests.keys import allow, revoke
 from tests.runtime.live_helpers import wait_until
 
 SHORT_S = 0.3
@@ -125,16 +126,6 @@ def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(folders: dict[str
 
 
 @pytest.mark.slow
-def test_a_client_leaves_a_server_whose_key_it_revokes(folders: dict[str, Path], router: Router) -> None:
-    """So a device stops to obey its controller."""
-    allow(folders["friend"], "server", Keyring(folders["server"]).own.public, ("controller",))
-    with connected(folders["friend"], router.address) as friend:
-        assert arrives(friend, router, 5.0)
-        revoke(folders["friend"], "server")
-        wait_until(lambda: not friend.send([b"question"]), "the end of the connection")
-
-
-@pytest.mark.slow
 def test_errors_leave_no_socket_open(folders: dict[str, Path], router: Router) -> None:
     """Otherwise the context would never close."""
     with Context(str(folders["friend"])) as context:
@@ -147,8 +138,8 @@ def test_errors_leave_no_socket_open(folders: dict[str, Path], router: Router) -
 
 
 def test_other_hosts_need_a_key() -> None:
-    """To connect to another host without one must be confirmed."""
+    """Both to connect and to listen."""
     with Context() as context, pytest.raises(InvalidConfig, match="KEY@HOST"):
         context.dealer("tcp://192.0.2.1:7000")
-    with Context(insecure=True) as context:
-        context.dealer("tcp://192.0.2.1:7000").close()
+    with Context() as context, pytest.raises(InvalidConfig, match="need keys"):
+        context.router("tcp://0.0.0.0:*")

@@ -14,10 +14,11 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.runtime.keys.keyring import allow, make_keys
+from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.transport import guard, sockets
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, port_of
 from drlctl.runtime.transport.tcp import traffic
+from tests.keys import allow
 from tests.runtime.live_helpers import wait_until
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)

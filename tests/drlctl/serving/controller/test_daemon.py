@@ -16,12 +16,13 @@ import psutil
 import pytest
 
 from drlctl.agents.learned.bundle import pack_bundle, save_bundle
-from drlctl.runtime.keys.keyring import Keyring, allow, make_keys
+from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import ControllerReport, FitStop, Ping, Pong, Refused, StatusQuery
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.site.members import changing_members
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.site.founding import prepare_controller
 from tests.drlctl.bundles import make_bundle
@@ -89,7 +90,8 @@ def test_another_valid_message_is_refused(shared: DaemonProcess, peer: Asker) ->
 
 def test_a_client_may_ask_only_for_the_status(shared: DaemonProcess, tmp_path: Path) -> None:
     make_keys(tmp_path)
-    allow(Path(shared.keys), "client", Keyring(tmp_path).own.public, ("client",))
+    with changing_members(shared.site) as members:
+        members.add("client", Keyring(tmp_path).own.public, "client")
     with asker(shared.address, str(tmp_path)) as client:
         assert isinstance(client.ask(StatusQuery(request_id=1)), ControllerReport)
         assert "may only ask for its status" in client.ask(FitStop(request_id=2, job="j")).message

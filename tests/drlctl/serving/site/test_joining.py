@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.runtime.keys.keyring import Holder, Keyring, allow, read_allowed, revoke
+from drlctl.runtime.keys.keyring import Holder, Keyring, read_allowed
 from drlctl.runtime.messages import (
     JoinQuery,
     Membership,
@@ -24,6 +24,7 @@ from drlctl.runtime.messages import (
     StatusQuery,
     Tier,
 )
+from drlctl.runtime.messages.site import MemberKind
 from drlctl.serving.site.machine import Machine, NodeOptions, check_host, everywhere, machine_name, own_key, save_machine
 from drlctl.serving.site.members import REMEMBERED_S, changing_members, read_members
 from drlctl.serving.site.registry import REMOVED, Registry
@@ -43,7 +44,7 @@ class Site:
         self.registry = Registry(folder)
         self.keys: dict[str, OwnKey] = {}
 
-    def token(self, tier: Tier = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
+    def token(self, tier: MemberKind = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
         return decode_token(new_token(self.folder, tier, valid_s, uses)[0])
 
     def join(self, token: Token, name: str, key: OwnKey | None = None, claimed: str = "") -> Membership | Refused:
@@ -135,13 +136,13 @@ def test_a_token_that_expired_long_ago_leaves_the_keyring(site: Site) -> None:
 
 def test_a_machine_cannot_bring_a_key_that_is_not_new_and_its_own(site: Site) -> None:
     trainer = OwnKey(new_seed())
-    allow(site.folder / "keys", "ada", trainer.public, ("trainer",))
+    site.join(site.token("trainer"), "ada", trainer)
     token = site.token(uses=9)
     assert "not proved" in reason(site.join(token, "pi", claimed=trainer.public))
     assert "not a key" in reason(site.join(token, "pi", claimed="00" * 32))
     for known in (trainer, token.key, Keyring(site.folder / "keys").own):
         assert "knows this key already" in reason(site.join(token, "pi", known))
-    assert site.roles()["ada"] == ("trainer",)
+    assert site.roles()["ada"] == ("client", "trainer")
 
 
 def test_a_token_learns_nothing_of_the_site(site: Site) -> None:
@@ -149,11 +150,11 @@ def test_a_token_learns_nothing_of_the_site(site: Site) -> None:
     assert "not a machine" in reason(site.registry.answer(holder, MembershipQuery(request_id=0), b"", ""))
 
 
-def test_each_machine_gets_only_its_peers_and_the_keys_allowed_by_hand(site: Site) -> None:
+def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> None:
     tiers: dict[str, Tier] = {"d1": "device", "d2": "device", "e1": "edge", "e2": "edge", "c": "cloud"}
     for name, tier in tiers.items():
         site.start(name, tier)
-    allow(site.folder / "keys", "ada", OwnKey(new_seed()).public, ("client",))
+    assert peers(site.join(site.token("client"), "ada")) == {}
     told = {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
     assert told["d1"] == {"ada": ("client",), "e1": ("edge",), "e2": ("edge",)}
     assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",), "e2": ("edge",)}
@@ -258,12 +259,22 @@ def test_names_and_hosts_are_checked() -> None:
         machine_name("my pi")
 
 
-def test_a_key_that_is_revoked_by_hand_stays_out(site: Site) -> None:
-    site.start("pi", "device")
-    site.start("box", "edge")
-    revoke(site.folder / "keys", "pi")
+def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
+    site.join(site.token("client"), "ada")
+    assert peers(site.start("box", "edge")) == {"ada": ("client",)}
+    assert [machine.name for machine in site.registry.machines] == ["box"]
+    with changing_members(site.folder) as members:
+        members.remove("ada")
     assert peers(dict(site.registry.changes())[b"box"]) == {}
-    assert "pi" not in site.roles()
+    assert "ada" not in site.roles()
+    assert "knows this key already" in reason(site.join(site.token("client"), "ada", site.keys["ada"]))
+
+
+def test_a_damaged_keyring_is_written_again(site: Site) -> None:
+    site.start("pi", "device")
+    (site.folder / "keys" / "allowed.json").write_text("")
+    site.registry.changes()
+    assert site.roles()["pi"] == ("peer",)
 
 
 def test_a_key_speaks_only_for_its_tier_and_a_token_not_at_all(site: Site) -> None:
