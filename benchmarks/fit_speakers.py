@@ -1,4 +1,4 @@
-"""Six speakers as six clients, each a node that was started by hand; and beside that Flower on the same job.
+"""Six speakers as six clients, each a device of a site; and beside that Flower on the same job.
 
     python -m benchmarks.fit_speakers RECORDINGS [--flower PYTHON]
 

@@ -1,4 +1,4 @@
-"""A key identifies a host or a user. It authenticates connections with CURVE, and signs bundles with Ed25519.
+"""A key identifies a host or a user. It authenticates connections with CURVE, and signs releases with Ed25519.
 
 The public key is that of Ed25519, as 64 hexadecimal digits. CURVE uses the same key in the form of X25519, converted as libsodium's
 crypto_sign_ed25519_pk_to_curve25519 and crypto_sign_ed25519_sk_to_curve25519 do.

@@ -72,11 +72,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def __post_init__(self) -> None:
         check_listen(self.listen, self.keys)
         if (self.other_edges or self.finds_edges) and self.tier != "device":
-            raise InvalidConfig(f"only a device takes --discover or more than one --upstream; this node is the {self.tier}")
+            raise InvalidConfig(f"only a device has several nodes above; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":
             raise InvalidConfig(f"only a device decides, and takes --allow-policy; this node is the {self.tier}")
-        if self.announce and not (self.tier == "edge" and self.keys and self.listen.startswith("tcp://")):
-            raise InvalidConfig("--announce needs an edge with keys that listens on TCP: --tier edge --listen tcp://0.0.0.0:PORT")
         if self.upstream and self.tier == "cloud":
             raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
 

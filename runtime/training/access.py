@@ -70,7 +70,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if job.data.source not in self.data:
             raise NotAllowed(
                 f"this node has no data set named {job.data.source!r}: its operator adds it with --data {job.data.source}=PATH"
-                " of `drlctl node` or `drlctl join`"
+                " of `drlctl join`"
             )
         self._check_network(job.network)
         path = self.data[job.data.source]
@@ -81,7 +81,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         name = LIBRARIES.get(spec.factory, spec.factory)
         if spec.factory not in NETWORKS and name not in self.networks and spec.factory not in self.networks:
             raise NotAllowed(
-                f"this node may not build the network {name!r}: its operator allows it with --allow-network {name} of `drlctl node` or"
+                f"this node may not build the network {name!r}: its operator allows it with --allow-network {name} of"
                 " `drlctl join`; `drlctl up` allows the one in its scenario's [fit]"
             )
 
@@ -92,8 +92,8 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             return spec
         if spec.source not in self.data:
             raise NotAllowed(
-                f"this node has no data set named {spec.source!r}: its operator adds one with `drlctl node --data NAME=PATH`"
-                f" (training.data in the configuration); `drlctl up` adds the one in its scenario's [fit]"
+                f"this node has no data set named {spec.source!r}: its operator adds one with `drlctl join --data NAME=PATH`"
+                f"; `drlctl up` adds the one in its scenario's [fit]"
             )
         return msgspec.structs.replace(spec, source=self.data[spec.source])
 
@@ -103,8 +103,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             return str(path)
         raise NotAllowed(
             f"jobs may not use {name!r} as a folder on this node: give a relative name without `..`, which is looked up"
-            f" below the folder that its operator sets with `drlctl node --state-dir` (training.state_dir in the configuration;"
-            f" {'it is set' if self.state_dir else 'it is not set'})"
+            " below the node's folder for jobs, if it has one"
         )
 
 

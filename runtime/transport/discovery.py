@@ -72,7 +72,7 @@ def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], 
 
 
 def _signed(places: str) -> bytes:
-    """With a prefix, because the same key signs bundles."""
+    """With a prefix, because the same key signs releases."""
     return f"{SERVICE} {places}".encode()
 
 

@@ -57,7 +57,7 @@ class Metrics:
         self.undeliverable = Counter(
             "drlctl_undeliverable", "Answers to clients that were disconnected or too slow", registry=self.registry
         )
-        gauge = Gauge("drlctl_ready", "1 while a bundle is loaded and the daemon is not stopping", registry=self.registry)
+        gauge = Gauge("drlctl_ready", "1 while the controller runs and is not stopping", registry=self.registry)
         gauge.set_function(lambda: float(ready()))
         info = "Always 1; the labels are a model and the digest of its policy in use"
         self._info = Gauge("drlctl_policy_info", info, ("model", "digest"), registry=self.registry)

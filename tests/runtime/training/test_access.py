@@ -66,7 +66,7 @@ def test_networks_are_allowed_by_their_full_names(access: TrainingAccess, name: 
 @pytest.mark.parametrize("name", ["..", "../outside", "earlier/../../outside", "/etc", "link", "link/x", "loop", ".", "a\0b"])
 def test_state_is_below_its_folder(access: TrainingAccess, name: str) -> None:
     """For reading and writing."""
-    with pytest.raises(NotAllowed, match="--state-dir"):
+    with pytest.raises(NotAllowed, match="folder for jobs"):
         access.resolve(FitJob(folder=name))
 
 
