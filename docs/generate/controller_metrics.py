@@ -12,9 +12,7 @@ TEXT = """\
 collect them, and has examples of alerts. Processor time, memory and open files of the process are there too, as `process_*`."""
 
 REASONS_TEXT = """\
-`drlctl_decisions_total` counts what the devices did. `by` is `policy` if a device decided with its own copy of the bundle, `controller` if
-it asked and used the answer, and `fallback` if a rule decided. `drlctl_answers_total` counts what the controller answered when it was
-asked; `nobody` stands for a refusal."""
+`drlctl_decisions_total` counts what the devices did. `by` is `policy` if the model's policy decided, and else `fallback`."""
 
 
 def controller_metrics_page() -> str:

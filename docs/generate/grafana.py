@@ -57,10 +57,7 @@ PANELS = (
     ),
     Panel("Decided by", "reqps", {"{{decided_by}}": f"sum by (decided_by) ({_rate('drlctl_device_decisions_total')})"}),
     Panel("Reasons of the decisions", "reqps", {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"}),
-    Panel(
-        "Time for the controller to answer", "s", {f"{share:.0%} within": _within(share, "drlctl_answer_seconds") for share in (0.5, 0.95)}
-    ),
-    Panel("Policy in use", "short", {"{{name}} {{digest}}": "drlctl_bundle_info"}),
+    Panel("Policy in use", "short", {"{{model}} {{digest}}": "drlctl_policy_info"}),
     Panel("Cost of a request", "short", {"": f"sum({_rate('drlctl_request_cost_sum')}) / sum({_rate('drlctl_request_cost_count')})"}),
     Panel("Drift: measured time over expected time", "short", {"{{part}}": "drlctl_drift_ratio"}),
     Panel("Backlog", "s", {"{{name}}": _named("drlctl_node_backlog_seconds")}),

@@ -110,7 +110,12 @@ class Chooser:
         nodes = zip(observation.nodes, self._factors, strict=True)
         scaled = tuple(replace(node, time_factor=node.time_factor * factor) for node, factor in nodes)
         self._open.add(observation.request_id)
-        return self._policy.decide(replace(observation, nodes=scaled))
+        decision = self._policy.decide(replace(observation, nodes=scaled))
+        if len(observation.routes) <= 1:  # else it may name another route, or the direct one shows the cloud as its edge
+            for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
+                if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
+                    raise InvalidDecision(f"{decision.label()} needs the {tier}, which the device does not reach")
+        return decision
 
     def follow(self, speeds: dict[Tier, TierSpeed]) -> None:
         """Take in the speeds of the tiers.  Raises InvalidInput if the policy cannot be made with them."""

@@ -15,7 +15,7 @@ from drlctl.agents.own_policies import find_factory
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidRelease, unknown_name
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, unknown_name
 from drlctl.runtime.topology import Topology
 from drlctl.serving.choosers import Chooser, name_chooser
 from drlctl.serving.generalist import follow_description, follow_prices, make_general_policy, measure_reference
@@ -259,7 +259,16 @@ def _choose_policies(
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
                 policy = follow_description(policy, measure_reference(folder.model_dir(model), scenario), scenario, tell)
         policy.bundle.check_built(manifest)
-        if policy.chooser in HEURISTICS:  # it raises if the limits leave the rule no decision
-            Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
+        _check_rule(policy)
         chosen[name] = policy
     return chosen
+
+
+def _check_rule(policy: ModelPolicy) -> None:
+    """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
+    if policy.chooser not in HEURISTICS:
+        return
+    try:
+        Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
+    except InvalidInput as exc:
+        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy generalist --no-trial`") from exc

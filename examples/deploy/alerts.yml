@@ -13,7 +13,7 @@ groups:
         expr: drlctl_troubled_devices > 0
         for: 5m
         annotations:
-          summary: "{{ $value }} devices refuse the bundle, or get decisions too late; /status of the controller has the reasons"
+          summary: "{{ $value }} devices cannot use a release, or their policy fails; /status of the controller has the reasons"
       - alert: DevicesNotFollowed
         expr: increase(drlctl_unfollowed_total[5m]) > 0
         for: 10m

@@ -18,7 +18,8 @@ from drlctl.serving.site.releases import Way
 
 NO_REQUESTS_S = 5.0
 """After this time without a request, a trial says that it waits for those of a device."""
-FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision")
+FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
+"""The reasons for which the fallback replaces a decision.  A policy that keeps choosing an absent tier has the last."""
 
 
 class LoadedRelease:

@@ -12,18 +12,23 @@ from stable_baselines3 import DQN, PPO
 import drlctl
 from drlctl.agents.own_policies import import_policies
 from drlctl.runtime.errors import InvalidInput
+from tests.envs.jobs import with_job
+from tests.envs.profiles import make_profile
+from tests.envs.simulation.compiled import test_job_view
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "scenario", "view"),
-    [("ppo", "rush-hours", None), ("dqn", "congested", ("deadline", "cost")), ("maskable", "congested", None)],
+    ("algorithm", "has_job", "view"),
+    [("ppo", True, None), ("dqn", False, ("deadline", "cost")), ("maskable", False, None)],
 )
-def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algorithm: str, scenario: str, view: Any) -> None:
-    env = gymnasium.make("drlctl/OffloadSim-v0", scenario=scenario, view=view).unwrapped
+def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algorithm: str, has_job: bool, view: Any) -> None:
+    scenario = test_job_view.scenario()
+    scenario, profile = with_job(scenario, make_profile(scenario), test_job_view.BESIDE if has_job else None)
+    env = gymnasium.make("drlctl/OffloadSim-v0", scenario=scenario, profile=profile, view=view).unwrapped
     if algorithm == "dqn":
-        agent = DQN("MlpPolicy", drlctl.make_sb3_vec(scenario, 2, view=view), buffer_size=10, seed=0)
+        agent = DQN("MlpPolicy", drlctl.make_sb3_vec(scenario, 2, profile=profile, view=view), buffer_size=10, seed=0)
     else:
         agent = (PPO if algorithm == "ppo" else pytest.importorskip("sb3_contrib").MaskablePPO)("MultiInputPolicy", env, seed=0)
     agent.save(path := str(tmp_path / "agent.zip"))
@@ -32,12 +37,12 @@ def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algori
     policy = make(reordered, reordered)
     features, info = env.reset(seed=1)
     taus = set()
-    for _ in range(40):
+    while info["observation"] is not None:
         decision = policy.decide(info["observation"])
         features, *_, info = env.step(agent.predict(features, deterministic=True)[0])
         assert decision == info["decision"]
         taus.add(decision.tau)
-    assert (taus != {None}) == (env.cost_model.job is not None)
+    assert (taus != {None}) == has_job
     with pytest.raises(InvalidInput, match="not allowed here"):
         make(reordered.restrict(reordered.decisions[1:]), reordered)
 

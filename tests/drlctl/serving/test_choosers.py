@@ -146,3 +146,9 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
         assert ask(1) == "no_decision"
     assert {ask(1) for _ in range(NUM_RECENT)} == {"policy"}
     assert not policy.failure
+
+
+def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:
+    policy = load("cloud-only")
+    seen = make_observation(model=MANIFEST.model, cloud__reachable=False)
+    assert policy.decide(seen).reason == "bad_decision"

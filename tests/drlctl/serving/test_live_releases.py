@@ -32,6 +32,7 @@ from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.choosers import name_chooser
 from drlctl.serving.device_policy import PolicyLoader
 from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.model_policy import ModelPolicy
@@ -45,7 +46,7 @@ from drlctl.workflows.site import moving
 from drlctl.workflows.site.founding import prepare_site
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import daemon, until
+from tests.drlctl.processes import daemon, run_joined, until
 from tests.keys import allow
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 from tests.runtime.node.test_process import serving
@@ -289,3 +290,38 @@ def test_a_changed_release_is_refused(site: Path) -> None:
     path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
     with pytest.raises(InvalidRelease, match="was changed"):
         ReleaseFolder(site).read(1, signers)
+
+
+def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path, versions: tuple[Built, Built], run_here: RunHere) -> None:
+    def release(*arguments: str) -> str:
+        done = run_here("release", *arguments, "--no-wait", "--site", str(site), cwd=site)
+        folder = ReleaseFolder(site)
+        return done.stderr if done.returncode else folder.read(folder.present()).release.policies["net"].chooser
+
+    assert release("--policy", "edge-only") == release(str(versions[1].folder)) == "edge-only"
+    assert "did you mean 'greedy'" in release("--policy", "gredy")
+    assert "cannot read the policy" in release("--policy", "absent.zip")
+    assert "give another policy" in release("--set", "workload.max_similarity=0")
+    assert release("--policy", "generalist") == ""
+
+
+@pytest.mark.timed
+def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Path, digits_model: Path) -> None:
+    (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
+    own = f"{site.parent}/own.py:make"
+    choosers = {"net": "device-only", "digits-cnn": name_chooser(own)}
+    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10"])
+    with (
+        daemon(site) as controller,
+        run_joined(controller, "edge"),
+        run_joined(controller, "device", "--allow-policy", own) as device,
+        Client(str(device.ready["address"])) as client,
+    ):
+
+        def ask(model: str) -> tuple[str, bool]:
+            outcome = client.infer(red_picture(), model=model, deadline_s=30.0).outcome
+            return outcome.decided_by, outcome.link_bytes[0] > 0
+
+        until(lambda: ask("digits-cnn") == ("policy", True), 60.0)
+        controller.close()
+        assert [ask(model) for model in choosers] == [("policy", False), ("policy", True)]
