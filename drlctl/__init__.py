@@ -85,13 +85,17 @@ class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """An import hook that registers the environments after Gymnasium is imported."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-        """Replace Gymnasium's loader by this one, once."""
+        """Replace Gymnasium's loader by this one.  The hook stays until the import, because a caller may only look for the package."""
         if name != "gymnasium":
             return None
         sys.meta_path.remove(self)
-        spec = importlib.util.find_spec(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            sys.meta_path.insert(0, self)
         if spec is not None and spec.loader is not None:
-            self._loader, spec.loader = spec.loader, self
+            self._loader = spec.loader
+            spec.loader = self
         return spec
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
@@ -103,6 +107,8 @@ class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         if module.__spec__ is not None:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
         _register()
 
 

@@ -12,35 +12,48 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidConfig
 
+DEVICE_HEADER = ["time_s", "device"]
+"""With this first line, the second column tells whose arrival a line is.  The devices of a scenario replay these in turn."""
+BURST_REQUESTS = 32
+"""About the number of requests over which a device averages its load."""
 
-def replayed_arrivals(path: str, rng: np.random.Generator, rate_per_s: float, count: int) -> np.ndarray:
-    """float64 [count]: arrivals from a random line of the file on, which repeats. The whole file would have this mean rate.
+
+def replayed_arrivals(path: str, rng: np.random.Generator, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
+    """float64 [count]: a device's arrivals from a random line of the file on, which repeats. The whole file would have this mean rate.
 
     Raises InvalidConfig for a file that cannot be read, or that has no two different times.
     """
-    gaps = _relative_gaps(path)
+    of_devices = _relative_gaps(path)
+    gaps = of_devices[device % len(of_devices)]
     return np.cumsum(gaps.take(rng.integers(len(gaps)) + np.arange(count), mode="wrap")) / rate_per_s
 
 
+def find_burst_gap(path: str) -> float:
+    """The mean gap in the file's heaviest burst, divided by the mean of all its gaps.  Raises like `replayed_arrivals`."""
+    sums = (np.convolve(gaps, np.ones(BURST_REQUESTS), "valid").min() for gaps in _relative_gaps(path))
+    return float(min(sums)) / BURST_REQUESTS
+
+
 @lru_cache(maxsize=4)
-def _relative_gaps(path: str) -> np.ndarray:
-    """The gaps between the sorted times, divided by their mean."""
+def _relative_gaps(path: str) -> list[np.ndarray]:
+    """For each device of the file, the gaps between its sorted times, divided by the mean of all gaps."""
     try:
         with (gzip.open if path.endswith(".gz") else open)(path, "rt", encoding="utf-8-sig", newline="") as file:
-            cells = [(number, row[0]) for number, row in enumerate(csv.reader(file), start=1) if row]
+            rows = [(number, row[:2]) for number, row in enumerate(csv.reader(file), start=1) if row]
     except (OSError, EOFError, zlib.error, csv.Error, UnicodeDecodeError) as exc:
         raise InvalidConfig(f"cannot read workload.arrivals {path}: {exc}") from exc
-    times_s = []
-    for place, (number, cell) in enumerate(cells):
-        if (time_s := _seconds(cell)) is not None:
-            times_s.append(time_s)
+    by_device: dict[str, list[float]] = {}
+    for place, (number, row) in enumerate(rows):
+        if (time_s := _seconds(row[0])) is not None:
+            by_device.setdefault(row[-1] if rows[0][1] == DEVICE_HEADER else "", []).append(time_s)
         elif place:  # the first line may be a header
-            raise InvalidConfig(f"{path}, line {number}: expected seconds or a time like 2026-01-31 08:00:00.25, got {cell[:40]!r}")
-    gaps = np.diff(np.sort(times_s))
-    if not gaps.any():
-        raise InvalidConfig(f"{path}: expected at least two different times in the first column, got {len(set(times_s))}")
-    relative: np.ndarray = gaps / gaps.mean()
-    return relative
+            raise InvalidConfig(f"{path}, line {number}: expected seconds or a time like 2026-01-31 08:00:00.25, got {row[0][:40]!r}")
+    fewest = min((len(set(times_s)) for times_s in by_device.values()), default=0)
+    if fewest < 2:
+        raise InvalidConfig(f"{path}: expected at least two different times in the first column, got {fewest}")
+    gaps = [np.diff(np.sort(times_s)) for times_s in by_device.values()]
+    mean_s = np.concatenate(gaps).mean()
+    return [each / mean_s for each in gaps]
 
 
 def _seconds(cell: str) -> float | None:

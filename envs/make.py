@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drlctl.envs.cost.catalogue import catalogued
-from drlctl.envs.live.remote import as_guest, find_nodes, on_running_nodes
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair, pair
@@ -37,33 +36,6 @@ def make_sim(scenario: AnyScenario = "congested", profile: AnyProfile = None, *,
     """
     scenario, profile = resolve(scenario, profile)
     return OffloadEnv(EventSystem(scenario, profile, split=split), catalogued(scenario, profile, split), **options)
-
-
-def make_live(
-    scenario: AnyScenario = "congested",
-    profile: AnyProfile = None,
-    *,
-    address: str = "",
-    waits: bool = True,
-    split: str = "test",
-    **options: Any,
-) -> OffloadEnv:
-    """Make `drlctl/OffloadLive-v0`, an environment on real nodes.  Without `address` it starts their processes, and `close` stops them.
-
-    `address`: of a running device.  The environment is then one more client of it, without background load and training job.
-    `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
-    requests keep arriving, and the device's fallback decides them.
-    The observations contain predictions that are computed from the profile.  Other arguments and errors as for `make_sim`.  With `address`
-    it also raises PeerLost, NotAllowed, and UnknownModel for nodes with another model or version.
-    """
-    scenario, profile = resolve(scenario, profile)
-    if not address:
-        cost_model = catalogued(scenario, profile, "validation")
-        return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
-    scenario = on_running_nodes(scenario) if profile.of_running_nodes else as_guest(scenario)
-    cost_model = catalogued(scenario, profile, "validation")
-    nodes = find_nodes([address], scenario, profile=profile)
-    return OffloadEnv(nodes.system(scenario, profile, split, waits=waits), cost_model, **options)
 
 
 def make_live_devices(

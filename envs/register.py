@@ -13,4 +13,4 @@ def register_envs() -> None:
     if SIM_ID not in gymnasium.registry:
         gymnasium.register(SIM_ID, entry_point="drlctl.envs.make:make_sim", vector_entry_point="drlctl.envs.make:make_sim_vec")
     if LIVE_ID not in gymnasium.registry:
-        gymnasium.register(LIVE_ID, entry_point="drlctl.envs.make:make_live", nondeterministic=True)
+        gymnasium.register(LIVE_ID, entry_point="drlctl.workflows.live_env:make_live", nondeterministic=True)

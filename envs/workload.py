@@ -52,7 +52,8 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Pictures that the requests carry."""
     arrivals: FilePath = ""
     """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps in its first column. Each device begins
-    at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above. Default: times are drawn."""
+    at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.
+    With the header `time_s,device`, each device has its own lines. Default: times are drawn."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -116,7 +117,7 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
     seed = device_seed(seed, device)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _REQUEST_SALT])
     if config.arrivals:
-        arrival_s = replayed_arrivals(config.arrivals, rng, mean_rate_per_s(config), config.num_requests)
+        arrival_s = replayed_arrivals(config.arrivals, rng, mean_rate_per_s(config), config.num_requests, device)
     else:
         arrival_s = modulated_arrivals(
             rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests

@@ -41,7 +41,7 @@ UNPROFILED_KEYS = (
 MISSED_PERIODS = 3.2
 """Silence in periods of heartbeats after which a node is lost: three are missing, and the third is late."""
 MOST_DEVICES, MOST_EDGES = 4096, 16
-_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+NODE_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
 def require(condition: bool, message: str) -> None:
@@ -253,7 +253,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         if not self.has_named_nodes:
             return
         for name in (*self.devices, *self.edges):
-            require(_NAME.fullmatch(name) is not None, f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}")
+            require(
+                NODE_NAME.fullmatch(name) is not None, f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}"
+            )
         taken = {"cloud", "controller"}
         for name in (*self.names("device"), *self.names("edge")):
             require(name not in taken, f"the name {name!r} is taken by another node; rename its table")

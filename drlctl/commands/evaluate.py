@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,19 +17,25 @@ from drlctl.commands.options import (
     RayOption,
     SetOption,
     WideOption,
+    measure_site,
 )
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
+if TYPE_CHECKING:
+    from drlctl.experiments.studies.policies.summary import Summary
+
 NUM_EPISODES = 200
+LIVE_KEYS = ("evaluation.", "objective.", "workload.deadline_s", "workload.rate_per_s", "workload.burst_rate_per_s")
 
 
 def command(
     scenario: Annotated[
         list[str] | None,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file; several with --simulated [default: congested].",
+            help="A shipped scenario, or the path of a .toml file; several with --simulated [default: the world that is kept with the"
+            " bundle, else congested]. With --site, the site's folder.",
             autocompletion=complete_scenario,
         ),
     ] = None,
@@ -44,17 +51,16 @@ def command(
             autocompletion=complete_bundle,
         ),
     ] = None,
-    address: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Address of a running device, for a scenario of `drlctl profile --address`; those of edge and cloud may follow"
-            " [default: start nodes on this host]."
-        ),
-    ] = None,
+    site: Annotated[
+        bool,
+        typer.Option("--site", help="Evaluate a site's policy in its recorded world and on its machines; run it on the controller's host."),
+    ] = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
     episodes: Annotated[
         int | None,
-        typer.Option(min=2, help=f"With --simulated: number of episodes [default: {NUM_EPISODES}, fewer with several devices]."),
+        typer.Option(
+            min=2, help=f"With --simulated or --site: number of simulated episodes [default: {NUM_EPISODES}, fewer with several devices]."
+        ),
     ] = None,
     ray: RayOption = "",
     policy: Annotated[
@@ -88,53 +94,64 @@ def command(
     summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  Before a live run, a model
     without a profile is measured.  Exit code 1 if an episode failed.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
+
+    With --site, the released policy or --bundle meets all heuristics in the site's recorded world.  Unless you give --simulated, it then
+    runs on the site's devices, as do the best heuristic, each tier alone, and each --policy.  Applications go on being served.
     """
-    scenarios = scenario or ["congested"]
     bundles = bundle or []
-    if simulated and address:
-        raise typer.BadParameter("--simulated uses no nodes; give only one of both", param_hint="--address")
+    names = policy or []
+    scenarios = scenario or [_find_scenario(bundles)]
     if simulated and seeds:
         raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
-    if not simulated and (episodes or ray):
+    if not (simulated or site) and (episodes or ray):
         raise typer.BadParameter("--episodes and --ray need --simulated; a live evaluation has one episode for each of --seeds")
+    if site:
+        _check_site_options(profile, max(len(scenarios), len(bundles)), [] if simulated else settings or [])
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
-    from drlctl.envs.live.remote import find_nodes
     from drlctl.envs.scenario import load_scenario
     from drlctl.envs.simulation.supported import left_out_notice, not_modelled
-    from drlctl.experiments.output.report import Report, Section
-    from drlctl.experiments.output.tables import write_tables
-    from drlctl.experiments.studies.policies.tables import scenarios_grid
     from drlctl.runtime.extras import require
-    from drlctl.workflows.comparison.evaluation import evaluate_live, remote_pair, with_evaluation
+    from drlctl.workflows.comparison.evaluation import evaluate_live, with_evaluation
     from drlctl.workflows.comparison.policies import bundled_model
     from drlctl.workflows.comparison.simulation import evaluate_simulated, simulated_pair
     from drlctl.workflows.profiles.profiling import ensure_pair
 
+    if ray:
+        require("ray")
+    first_bundle = bundles[0] if bundles else None
+    model = model or bundled_model(first_bundle)
+    if site:
+        from drlctl.workflows.comparison.on_site import evaluate_site, plan_comparison, simulate_site
+
+        found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
+        world = with_evaluation(found.pair.scenario, parse_seeds(seeds), requests)
+        with ProgressLine() as progress:
+            progress("tuning the rules", 0.0)
+            plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)
+            run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
+            folder, summary = run(plan, episodes or world.episodes_like(NUM_EPISODES), out, name, ray, progress)
+        show_run(folder, wide=wide, as_json=as_json)
+        raise typer.Exit(1 if summary.failures else 0)
+
     chosen = [with_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
-    model = model or bundled_model(bundles[0] if bundles else None)
-    names = policy or []
     if not simulated:
         note(*left_out_notice(not_modelled(chosen[0])))
-        pair = (remote_pair if address else ensure_pair)(chosen[0], model, profile)
-        nodes = find_nodes(address, pair.scenario, profile=pair.profile) if address else None
+        pair = ensure_pair(chosen[0], model, profile)
         with ProgressLine() as progress:
             folder, summary = evaluate_live(
                 *pair,
-                bundle=bundles[0] if bundles else None,
+                bundle=first_bundle,
                 names=names,
                 reference=reference,
                 root=out,
                 name=name,
-                nodes=nodes,
                 progress=progress,
             )
         show_run(folder, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
-    if ray:
-        require("ray")
     shared = out / name if name is not None and len(chosen) > 1 else None
     summaries = []
     for pair in [simulated_pair(each, model, profile) for each in chosen]:
@@ -152,10 +169,36 @@ def command(
             )
         show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
         summaries.append(summary)
+    _show_simulated(summaries, shared, wide=wide, as_json=as_json)
+
+
+def _check_site_options(profile: Path | None, num_given: int, live_settings: list[str]) -> None:
+    if profile or num_given > 1:
+        raise typer.BadParameter("it takes one site's folder and one bundle at most, and no --profile", param_hint="--site")
+    if not all(setting.startswith(LIVE_KEYS) for setting in live_settings):
+        raise typer.BadParameter(f"on a site's machines it changes only {', '.join(LIVE_KEYS)}; add --simulated", param_hint="--set")
+
+
+def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool, as_json: bool) -> None:
+    """Print the table of several scenarios, and write it into their `shared` folder."""
+    from drlctl.experiments.output.report import Report, Section
+    from drlctl.experiments.output.tables import write_tables
+    from drlctl.experiments.studies.policies.tables import scenarios_grid
+
     report = Report("", [Section("", [scenarios_grid(summaries)] if len(summaries) > 1 else [])])
     if shared is not None:
         write_tables(report, shared)
     show(summaries, report, wide=wide, as_json=as_json)
+
+
+def _find_scenario(bundles: list[Path]) -> str:
+    """The world that `drlctl train --site` has kept with the first bundle, or else the usual scenario."""
+    if bundles:
+        folder = bundles[0].absolute().parent
+        kept = (folder.parent if folder.name.startswith("seed-") else folder) / "scenario.toml"
+        if kept.exists():
+            return str(kept)
+    return "congested"
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:

@@ -17,11 +17,12 @@ from drlctl.commands.options import (
     SetOption,
     TimestepsOption,
     as_options,
+    measure_site,
 )
+from drlctl.commands.rollout_text import follow_order
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
-    from drlctl.workflows.training.measured_site import MeasuredSite
     from drlctl.workflows.training.policy_training import Trained, Training
 
 
@@ -29,6 +30,9 @@ def command(
     scenario: ScenarioOrSiteArgument = "",
     site: Annotated[
         bool, typer.Option("--site", help="Train for the machines, links and load that the site's controller has seen; run it on its host.")
+    ] = False,
+    release: Annotated[
+        bool, typer.Option("--release", help="With --site: roll the policy out, and wait for the end of its trial.")
     ] = False,
     model: ModelOption = "",
     profile: ProfileOption = None,
@@ -58,31 +62,40 @@ def command(
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
-    With --site, nothing is measured, and no scenario is needed.  `drlctl release --bundle` then rolls the policy out.
+    With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.  With --release,
+    the exit code is 1 if the trial withdraws the policy.
     """
     from drlctl.agents.training.configs import config_of
-    from drlctl.envs.scenario import load_scenario, with_settings
+    from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
 
-    if site and (model or profile or resume):
+    if site and (profile or resume):
+        raise typer.BadParameter("it uses the latest requests; leave out --profile and --resume", param_hint="--site")
+    if release and not (site and all(setting.startswith("training.") for setting in settings or ())):
         raise typer.BadParameter(
-            "it uses the model in use and the latest requests; leave out --model, --profile and --resume", param_hint="--site"
+            "it needs --site, and --set may change only `training.`; see `drlctl release --set`", param_hint="--release"
         )
-    found = _measured(scenario) if site else None
-    chosen = (
-        with_settings(found.pair.scenario, settings) if found is not None else load_scenario(scenario or "congested", settings=settings)
-    )
+    found = measure_site(scenario, model, settings) if site else None
+    chosen = found.pair.scenario if found is not None else load_scenario(scenario or "congested", settings=settings)
     config = config_of(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
     from drlctl.serving.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.training.policy_training import Training
+    from drlctl.workflows.profiles.recorded_world import keep_world
+    from drlctl.workflows.training.policy_training import Training, train_seeds
 
     folder = _folder(out, resume=resume, overwrite=overwrite)
-    chosen, fitting = (chosen, found.pair.profile) if found is not None else ensure_pair(chosen, model, profile)
-    decisions = general_cost_model(found.reference, chosen).decisions if found is not None else None
+    decisions = None
+    if found is None:
+        chosen, fitting = ensure_pair(chosen, model, profile)
+        next_command = f"up {scenario or 'congested'}{as_options(settings)}"
+    else:
+        note(*found.notices)
+        chosen, fitting = keep_world(found.pair, folder)
+        decisions = general_cost_model(found.reference, chosen).decisions
+        next_command = f"release --site {scenario}" if scenario else "release"
     note(*training_notice(chosen))
     training = Training(
         scenario=with_queue_factors(chosen, fitting, decisions),
@@ -94,25 +107,28 @@ def command(
         tensorboard=tensorboard,
         decisions=decisions,
     )
-    place = f"--site {scenario}".strip() if site else scenario or "congested"
-    source = place + as_options(settings)
-    release = f"release --site {scenario}" if scenario else "release"
-    _train(training, seeds, folder, ray, source, release if site else "", as_json=as_json)
-
-
-def _measured(folder: str) -> MeasuredSite:
-    """The site as its controller has seen it.  Prints what was found."""
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.workflows.training.measured_site import measured_site, site_requests
-
-    site = Path(folder) if folder else site_dir()
     with ProgressLine() as progress:
-        requests = site_requests(site)
-        progress("testing codecs on the model's examples", 0.0)
-        found = measured_site(site, requests)
-    first, *parts = found.describe()
-    note(f"training for {first}:", *(f"  {line}" for line in parts))
-    return found
+        results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
+    best = min(results, key=lambda trained: trained.scores["learned"])
+    if not as_json:
+        _print_results(best, results)
+    if found is not None and release:
+        _release(found.folder, best, as_json=as_json)
+    elif as_json:
+        _print_json(training, results)
+    else:
+        print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
+
+
+def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
+    """Do what `drlctl release --bundle` does."""
+    from drlctl.agents.learned.bundle import load_bundle
+    from drlctl.serving.model_policy import ModelPolicy
+    from drlctl.workflows.publishing import publish
+
+    release, order = publish(site, policies=[ModelPolicy(load_bundle(Path(trained.bundle)))], tell=note)
+    note(f"release {release.number}: {release.label}")
+    follow_order(site, order, wait=True, as_json=as_json)
 
 
 def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
@@ -132,48 +148,29 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     return free
 
 
-def _train(training: Training, num_seeds: int, out: Path, ray: str, source: str, release: str, *, as_json: bool) -> None:
-    """Train with each seed, and print the costs.
-
-    For the next command, `source` is the scenario with its settings, and `release` the command for a site; empty without one.
-    """
-    from drlctl.agents.learned.hardware import hardware_of
+def _print_json(training: Training, results: list[Trained]) -> None:
     from drlctl.envs.simulation.supported import not_trained_on
-    from drlctl.workflows.training.policy_training import train_seeds
 
-    with ProgressLine() as progress:
-        results = train_seeds(training, range(training.seed, training.seed + num_seeds), out, ray, progress)
-    if as_json:
-        shown = [
-            {
-                "bundle": one.bundle,
-                "digest": one.digest,
-                "scores": one.scores,
-                "is_rule": one.is_rule,
-                "seconds": one.seconds,
-                "not_modelled": not_trained_on(training.scenario),
-            }
-            for one in results
-        ]
-        print_json(shown[0] if num_seeds == 1 else shown)
-    elif release:
-        _print_results(release, results)
-    elif training.profile.of_running_nodes:
-        for line in hardware_of(training.scenario, training.profile).describe():
-            note(f"trained for {line}")
-        _print_results(f"evaluate {source} --address DEVICE", results)
-    else:
-        _print_results(f"up {source}", results)
+    shown = [
+        {
+            "bundle": one.bundle,
+            "digest": one.digest,
+            "scores": one.scores,
+            "is_rule": one.is_rule,
+            "seconds": one.seconds,
+            "not_modelled": not_trained_on(training.scenario),
+        }
+        for one in results
+    ]
+    print_json(shown[0] if len(shown) == 1 else shown)
 
 
-def _print_results(next_command: str, results: list[Trained]) -> None:
-    """The costs, and the next command."""
+def _print_results(best: Trained, results: list[Trained]) -> None:
     from drlctl.agents.learned.bundle import VARIED
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import saving_text
     from drlctl.workflows.training.policy_training import seeds_table
 
-    best = min(results, key=lambda trained: trained.scores["learned"])
     if len(results) == 1:
         note(f"bundle: {best.bundle}")
         costs = f"learned {best.scores['learned']:.4f}, queue price {best.scores['queue-price']:.4f}, greedy {best.scores['greedy']:.4f}"
@@ -187,4 +184,3 @@ def _print_results(next_command: str, results: list[Trained]) -> None:
     for trained in results:
         if trained.is_rule:
             print_text(f"{trained.bundle} decides as the tuned queue price, because no network clearly cost less")
-    print_text(f"next: drlctl {next_command} --bundle {best.bundle}")

@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from drlctl.envs.arrivals import find_burst_gap
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import LinkConfig
@@ -66,4 +68,7 @@ def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction:
 def shortest_gap_s(scenario: Scenario) -> float:
     """Mean time between two requests in the heaviest bursts of a training for this scenario."""
     load = scenario.workload
-    return 1 / (max(load.rate_per_s, load.burst_rate_per_s) * (HEAVIER if scenario.training.varied_share else 1))
+    heavier = HEAVIER if scenario.training.varied_share else 1
+    if load.arrivals:
+        return find_burst_gap(load.arrivals) / (mean_rate_per_s(load) * heavier)
+    return 1 / (max(load.rate_per_s, load.burst_rate_per_s) * heavier)

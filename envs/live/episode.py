@@ -17,7 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import draw_background, draw_requests
+from drlctl.envs.workload import DrawnRequests, draw_background
 from drlctl.runtime.messages import Decided, Decision, Observation, request_id_of
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 
@@ -48,10 +48,10 @@ class _Question(NamedTuple):
 
 
 class LiveEpisode:
-    """The schedule and the progress of a running episode.  `device`: its index.  `waits`: whether the workload waits for a late agent."""
+    """The schedule and the progress of a running episode.  `waits`: whether the workload waits for a late agent."""
 
-    def __init__(self, scenario: Scenario, seed: int, number: int, num_examples: int, *, device: int = 0, waits: bool = False) -> None:
-        self.requests = draw_requests(scenario.workload, seed, num_examples, device)
+    def __init__(self, scenario: Scenario, seed: int, number: int, requests: DrawnRequests, *, waits: bool = False) -> None:
+        self.requests = requests
         self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
         self.seed = seed
         self.number = number

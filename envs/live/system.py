@@ -23,7 +23,7 @@ from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, job_access, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
-from drlctl.envs.workload import BackgroundConfig, background_decision, background_work
+from drlctl.envs.workload import BackgroundConfig, DrawnRequests, background_decision, background_work, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import CLASS
@@ -31,7 +31,6 @@ from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.inference.quality import kind_of
 from drlctl.runtime.messages import (
-    TIERS,
     Decided,
     Decision,
     EpisodeStarted,
@@ -75,20 +74,19 @@ class LiveSystem:
     def __init__(
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
         *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
-        other_devices: Sequence[LiveSystem] = (), is_guest: bool = False, waits: bool = False,
+        other_devices: Sequence[LiveSystem] = (), guest_requests: DrawnRequests | None = None, waits: bool = False,
         index: int = 0, keys: str = "",
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
         `edge_address` receives the background load; empty for none.  `keys`: as in Context.
-        `is_guest`: the nodes serve others too.  They keep their caches, which these requests use only if the scenario has any.
+        `guest_requests`: the requests of each episode on nodes that serve others too.  They neither use, fill nor empty a cache.
         `waits`: the workload waits for an agent that is late.  `index`: of the device, which has its own requests in each episode.
         """
-        tiers = map(scenario.topology.tier, TIERS)
-        self._is_guest = is_guest
+        self._guest_requests = guest_requests
+        self._is_guest = guest_requests is not None
         self._waits = waits
         self._index = index
-        self._fresh = is_guest and all(tier.cache is None and tier.filter is None for tier in tiers)
         self.scenario = scenario
         self.job = job
         self.other_devices = tuple(other_devices)
@@ -149,7 +147,8 @@ class LiveSystem:
             self._raise_if_failed()
             self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
             self._episode = self._started_seed = None  # an abandoned episode sends no more requests
-        episode = LiveEpisode(self.scenario, seed, self._number, len(self._examples.labels), device=self._index, waits=self._waits)
+        requests = self._guest_requests or draw_requests(self.scenario.workload, seed, len(self._examples.labels), self._index)
+        episode = LiveEpisode(self.scenario, seed, self._number, requests, waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
             self._restart_other_clients(self.job, seed)
@@ -278,6 +277,9 @@ class LiveSystem:
             with self._changed:
                 self._ended.clear()
                 self._episode = order.episode
+                if self._is_guest:  # the nodes above may be cut off, and requests arrive all the same
+                    self._started_seed = order.start.seed
+                    self._changed.notify_all()
 
     def _send_due(self, episode: LiveEpisode) -> None:
         with self._changed:
@@ -297,7 +299,7 @@ class LiveSystem:
                 waited_s=max(0.0, time.perf_counter() - episode.arrives_at_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
-                fresh=self._fresh or due.is_repeated,  # or else the answer to the withdrawn request would be reused
+                fresh=self._is_guest or due.is_repeated,  # or else the answer to the withdrawn request would be reused
                 with_output=self._judged is not None,
                 version=self._version,
             )
@@ -333,7 +335,7 @@ class LiveSystem:
                 self._add_outcome(message, tensors)
             elif isinstance(message, Observation):
                 self._add_observation(message)
-            elif isinstance(message, EpisodeStarted):
+            elif isinstance(message, EpisodeStarted) and not self._is_guest:
                 with self._changed:
                     self._started_seed = message.seed
                     self._changed.notify_all()
@@ -356,6 +358,8 @@ class LiveSystem:
     def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.arrives_at_s(index)
+        if self._is_guest:  # as the device measures it for applications
+            latency_s = outcome.latency_s
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
         leakage = self._profile.leakage_of(outcome) if self._profile is not None else outcome.leakage
         label = self._examples.labels[episode.requests.example[index]]

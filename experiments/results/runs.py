@@ -6,6 +6,8 @@ profile.json            measurements of the model and the nodes
 records.jsonl           one line per request and policy; not in a simulated run
 simulated.jsonl         the same policies and seeds in the simulator
 live/                   the run of the demo's live check
+world/                  of a site: the simulated run in its recorded world
+arrivals-*, link-*      of a site: the traces that scenario.toml names
 training/               the training of the learned policy, if it was trained in this run (agents/training/folder.py)
 jobs.json               the training jobs of `drlctl fit`, in order
 rounds.jsonl, nodes/    of training jobs: one line per round, and the state of each node
@@ -61,7 +63,7 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     best_heuristic: str | None = None
     """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by the results of the run."""
     nodes: tuple[str, ...] = ()
-    """Sentences about the nodes, if they were running before."""
+    """Sentences about the site whose policy is evaluated; empty without one."""
 
 
 class RunFolder:
@@ -76,6 +78,7 @@ class RunFolder:
         self.records = path / "records.jsonl"
         self.simulated = path / "simulated.jsonl"
         self.live = path / "live"
+        self.world = path / "world"
         self.training = path / "training"
         self.rounds = path / "rounds.jsonl"
         self.nodes = path / "nodes"
@@ -92,6 +95,10 @@ class RunFolder:
     def load_scenario(self) -> Scenario:
         """Read scenario.toml.  Raises InvalidConfig."""
         return read_scenario(self.scenario)
+
+    def save_scenario(self, scenario: Scenario) -> None:
+        """Write scenario.toml.  Raises OSError."""
+        write_atomically(self.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())
 
 
 def create_run(
@@ -129,7 +136,7 @@ def create_run(
     )
     write_json(folder.info, info)
     if isinstance(scenario, Scenario):
-        write_atomically(folder.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())
+        folder.save_scenario(scenario)
     return folder
 
 

@@ -84,6 +84,7 @@ class EpisodeRunner:
     def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
         """Run the episode of a turn.  Returns its records, or the error if it failed.  `awake`: see `Record.kept_awake`."""
         text = f"{self.system_kind}: {turn.name}, seed {turn.seed}{note}"
+        progress(text, 0.0)
         meter = StealMeter()
         try:
             episode = run_on_all_devices(

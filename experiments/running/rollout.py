@@ -73,6 +73,17 @@ class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):
     """Result of the training job beside the requests."""
 
 
+@runtime_checkable
+class DistantSystem(Protocol):
+    """A System on another machine, where a policy decides without a round trip over the network."""
+
+    def load(self, seed: int) -> None:
+        """Send the requests of an episode there, so that it can begin at once."""
+
+    def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
+        """Let that machine play an episode.  None if it cannot make this policy, which must then decide from here."""
+
+
 def run_episode(
     system: System,
     policy: EvaluatedPolicy,
@@ -89,6 +100,8 @@ def run_episode(
     Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, and what
     system and policy raise.
     """
+    if isinstance(system, DistantSystem) and (played := system.delegate(policy, seed)) is not None:
+        return played
     tau = policy.tau if isinstance(policy, WithTau) else None
     decider = policy.policy if isinstance(policy, WithTau) else policy
     rule = policy.rule if isinstance(policy, WithTau) else None
@@ -138,6 +151,9 @@ def run_on_all_devices(
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
     if len(devices) == 1:
         return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, count=count)
+    for device in devices:
+        if isinstance(device, DistantSystem):
+            device.load(seed)
     num_each = num_requests // len(devices)
     copies = [copy.deepcopy((policy, fallback)) for _ in devices]  # policies reuse arrays
 

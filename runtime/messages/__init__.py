@@ -109,7 +109,7 @@ from drlctl.runtime.messages.secure_aggregation import (
     SealedShares,
     Survivors,
 )
-from drlctl.runtime.messages.site import JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
+from drlctl.runtime.messages.site import DeviceAnswer, DeviceCall, JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
 from drlctl.runtime.messages.telemetry import (
     JobView,
     LinkView,

@@ -5,6 +5,8 @@ machine                                  controller
                                     ◄──  Membership, or Refused
   MembershipQuery, with its own key ──►  on each new connection
                                     ◄──  Membership; also sent when it changes
+                                    ◄──  DeviceCall, on the same connection
+  DeviceAnswer                      ──►
 """
 
 from __future__ import annotations
@@ -71,4 +73,22 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     above: tuple[ServerPlace, ...] = ()
 
 
-SiteMessage = JoinQuery | MembershipQuery | Membership
+class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A command on the controller's host to a device, through the controller.  A part of its order follows, as a tensor of bytes."""
+
+    request_id: int
+    device: Name
+    caller: int
+    """A random number that all calls of one command have."""
+    has_more: bool = False
+    """Whether the next call has a further part of this order."""
+
+
+class DeviceAnswer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """The answer to a DeviceCall.  Without an error, the result follows as a tensor of bytes."""
+
+    request_id: int
+    error: str = ""
+
+
+SiteMessage = JoinQuery | MembershipQuery | Membership | DeviceCall | DeviceAnswer

@@ -14,6 +14,7 @@ from drlctl.runtime.errors import MalformedMessage, NotAllowed, OtherVersion, Pe
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     Decision,
+    DeviceCall,
     ManifestQuery,
     Message,
     Offer,
@@ -145,9 +146,14 @@ class Session:
         """What an edge serves. Raises like `ask`."""
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
-    def ask(self, query: ServiceQuery | ManifestQuery, kind: type[Answer], timeout_s: float = CONNECT_S) -> tuple[Answer, list[np.ndarray]]:
-        """The node's answer and its tensors. Raises like `answer`, and MalformedMessage for an answer of another kind."""
-        self.send(query, timeout_s=timeout_s)
+    def ask(
+        self, query: ServiceQuery | ManifestQuery | DeviceCall, kind: type[Answer], timeout_s: float = CONNECT_S, *sent: np.ndarray
+    ) -> tuple[Answer, list[np.ndarray]]:
+        """Send a query with tensors, and return the answer and its tensors.
+
+        Raises like `answer`, and MalformedMessage for an answer of another kind.
+        """
+        self.send(query, *sent, timeout_s=timeout_s)
         answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
         return self._of_kind(answer, kind), tensors
 

@@ -176,7 +176,14 @@ def output_of(code: str, cwd: Path | None = None) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", ["import drlctl, gymnasium", "import gymnasium, drlctl"])
+@pytest.mark.parametrize(
+    "order",
+    [
+        "import drlctl, gymnasium",
+        "import gymnasium, drlctl",
+        "import drlctl, importlib.util as u; u.find_spec('gymnasium'); import gymnasium",
+    ],
+)
 def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     """`import drlctl` registers the environments in either import order, and loads neither Gymnasium, numpy nor torch."""
     code = (

@@ -30,6 +30,8 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
+    DeviceAnswer,
+    DeviceCall,
     DeviceReport,
     JoinQuery,
     MembershipQuery,
@@ -59,6 +61,7 @@ from drlctl.serving.http_status import PagesConfig
 from drlctl.serving.site.folder import measured_dir
 from drlctl.serving.site.members import read_members
 from drlctl.serving.site.registry import Registry
+from drlctl.serving.site.relay import Relay
 from drlctl.serving.systemd import notifying
 
 log = logging.getLogger(__name__)
@@ -102,6 +105,7 @@ class Daemon:
         """As the nodes were last told."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
+        self._relay = Relay()
         self._waker = Waker()
         self._releases = ReleaseKeeper(self._source, self._supervisor, self._waker.wake)
         self._files = FileServer(self._source.folder.store, self._waker.wake)
@@ -228,8 +232,11 @@ class Daemon:
         if isinstance(message, JoinQuery | MembershipQuery):
             self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
             self._follow_members(router)  # so that its peers know a new machine before it connects
+            self._relay.connect(router, holder.name, peer)
         elif refusal := self._registry.refusal(holder, message):
             self._refuse(router, peer, message, refusal)
+        elif isinstance(message, DeviceCall | DeviceAnswer):
+            self._relay.forward(router, holder, peer, message, frames)
         elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
             self._follow_members(router)
             self._send(router, peer, self._report(message.request_id))

@@ -51,12 +51,14 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     """Of the tiers that the device reached."""
     memory_bytes: dict[Tier, int] = {}
     """The peak resident set size of their nodes."""
-    reason: str
+    reason: str = ""
     """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
-    digest: str
+    digest: str = ""
     """Digest of the policy that had the request."""
     ended: Ended
-    cost: float
+    cost: float = 0.0
+    cut_off_s: float = 0.0
+    """Time for which the device had reached no server, from its start to this report."""
 
 
 class Recorder:

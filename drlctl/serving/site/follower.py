@@ -15,6 +15,8 @@ from drlctl.runtime.errors import DrlctlError, NotAllowed
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import Membership, MembershipQuery
 from drlctl.runtime.transport.sockets import Context, Poller, Waker
+from drlctl.serving.site.calls import CallAnswerer
+from drlctl.serving.site.local_nodes import format_node_address
 from drlctl.serving.site.machine import Machine, exchange, save_machine
 
 AGAIN_S = 2.0
@@ -25,6 +27,7 @@ class Follower:
     """Saves each new membership in the machine's folder.  Call `close` at the end.
 
     `accept` sees it first, and refuses it by raising a DrlctlError.  `on_saved` follows when it is on the disk.
+    The same connection brings calls from the controller's host.
     """
 
     def __init__(
@@ -47,6 +50,8 @@ class Follower:
             context = stack.enter_context(Context(str(folder / "keys")))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
             self._dealer = stack.enter_context(contextlib.closing(context.dealer(machine.controller, is_watched=True, has_heartbeats=True)))
+            self._calls = CallAnswerer(format_node_address(folder, machine), machine.options.allowed_policies or (), self._waker.wake)
+            stack.callback(self._calls.close)
             self._resources = stack.pop_all()
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._thread.start()
@@ -62,6 +67,9 @@ class Follower:
         with self._resources:
             while not self._is_closing:
                 poller.wait(AGAIN_S)
+                self._waker.clear()
+                while self._calls.answers:
+                    self._dealer.send(self._calls.answers.popleft())
                 self._dealer.look(math.inf, time.perf_counter())
                 try:
                     self._step()
@@ -71,7 +79,7 @@ class Follower:
                     self._tell("this machine keeps its peers", str(exc))
 
     def _step(self) -> None:
-        self._unsaved = exchange(self._dealer, self._query) or self._unsaved
+        self._unsaved = exchange(self._dealer, self._query, self._calls.take) or self._unsaved
         if self._unsaved is None:
             return
         machine = replace(self._machine, membership=self._unsaved)

@@ -27,7 +27,7 @@ def find_device() -> str:
     machines = list_machines()
     devices = [folder for folder, machine in machines.items() if machine.membership.tier == "device"]
     for folder in filter(is_occupied, devices):
-        return _format_address(folder, machines[folder])
+        return format_node_address(folder, machines[folder])
     if not devices and any(map(is_occupied, machines)):
         raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
     raise PeerLost(NOTHING_RUNS)
@@ -53,12 +53,15 @@ def find_processes() -> tuple[dict[str, str], str]:
     else:
         raise PeerLost(NOTHING_RUNS)
     nodes = {
-        machines[folder].membership.name: _format_address(folder, machines[folder]) for folder in folders if not machines[folder].is_person
+        machines[folder].membership.name: format_node_address(folder, machines[folder])
+        for folder in folders
+        if not machines[folder].is_person
     }
     return nodes | {"controller": controller}, str(keys)
 
 
-def _format_address(folder: Path, machine: Machine) -> str:
+def format_node_address(folder: Path, machine: Machine) -> str:
+    """The address at which this host reaches the node of a machine."""
     if machine.needs_keys:
         return from_this_host(with_key(machine.listen, _read_key(folder)))
     return machine.listen

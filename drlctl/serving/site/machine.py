@@ -12,7 +12,7 @@ import re
 import shutil
 import socket
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -22,7 +22,7 @@ from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, P
 from drlctl.runtime.files import locked, read_json, write_atomically, write_json
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, write_allowed
-from drlctl.runtime.messages import TIERS, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
+from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
@@ -237,17 +237,20 @@ def _is_connected(dealer: Dealer) -> bool:
     return dealer.monitor is not None and dealer.monitor.fd >= 0
 
 
-def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery) -> Membership | None:
+def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery, on_call: Callable[..., None] | None = None) -> Membership | None:
     """Send the question if the connection is new, and return the newest membership that has arrived.  It does not wait.
 
-    Raises NotAllowed with the controller's reason, and MalformedMessage.
+    `on_call` gets each DeviceCall and its tensors.  Raises NotAllowed with the controller's reason, and MalformedMessage.
     """
     while dealer.monitor is not None and dealer.monitor.wait(0.0):
         if dealer.next_change() == "opened":
             dealer.send(to_frames(query))
     newest = None
     while (frames := dealer.recv()) is not None:
-        answer = from_frames(frames)[0]
+        answer, tensors = from_frames(frames)
+        if isinstance(answer, DeviceCall) and on_call is not None:
+            on_call(answer, tensors)
+            continue
         if isinstance(answer, Refused):
             raise NotAllowed(answer.message)
         if not isinstance(answer, Membership):

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.envs.live.remote import RemoteNodes, on_running_nodes
-from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
@@ -17,7 +15,6 @@ from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
-from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_names, reference_policy
 
@@ -31,47 +28,24 @@ def evaluate_live(
     reference: str | None = None,
     root: Path,
     name: str | None = None,
-    nodes: RemoteNodes | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names` (default: `default_names`) and the bundle.
 
-    `nodes`: see `live_matchup`.
     `reference`: the policy with which the others are compared; by default the bundle's, else the first of `names`, else greedy.
     Raises what `live_matchup`, `create_run` and `compare` raise.
     """
-    if profile.of_running_nodes and nodes is None:
-        raise InvalidProfile(
-            "the profile is of running nodes, and new ones here would have other speeds and links; add --address DEVICE or --simulated"
-        )
+    if profile.of_running_nodes:
+        raise InvalidProfile("the profile is of a site, and new nodes here would have other speeds; add --site or --simulated")
     evaluated = for_evaluation(scenario)
     learned = LEARNED if bundle is not None else None
     preferred = [LEARNED, *names, "greedy"]
     names = names or default_names(evaluated)
     against = reference_policy([*names, learned] if learned else names, reference, preferred)
-    with live_matchup(evaluated, profile, names, bundle, nodes) as matchup:
-        folder = create_run(
-            root,
-            evaluated,
-            seeds=evaluated.evaluation.seeds,
-            learned=learned,
-            reference=against,
-            name=name,
-            nodes=nodes.notices if nodes is not None else (),
-        )
+    with live_matchup(evaluated, profile, names, bundle) as matchup:
+        folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, learned=learned, reference=against, name=name)
         save_profile(profile, folder.profile)
         return folder, compare(matchup, folder, progress)
-
-
-def remote_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
-    """`find_pair` for running nodes, without emulation.  Raises InvalidProfile unless the profile is of such nodes."""
-    found = find_pair(on_running_nodes(scenario), model, path) if path or scenario.profile else None
-    if found is None or not found.profile.of_running_nodes:
-        raise InvalidProfile(
-            f"scenario {scenario.name!r} has no profile of running nodes; run `drlctl profile` with an --address for each node, and"
-            " evaluate the scenario that it writes"
-        )
-    return Pair(on_running_nodes(found.scenario), found.profile)
 
 
 def with_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int | None) -> Scenario:

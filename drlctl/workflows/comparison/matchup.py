@@ -18,7 +18,6 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.live.remote import RemoteNodes
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -41,15 +40,12 @@ CHOICE_SEEDS = range(600_000, 600_064)
 
 
 @contextlib.contextmanager
-def live_matchup(
-    scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None, nodes: RemoteNodes | None = None
-) -> Iterator[Matchup]:
+def live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None) -> Iterator[Matchup]:
     """An evaluation on live nodes and in the simulator, which is valid inside the `with` block.
 
     `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
     all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
     With a bundle, the nodes are a site that has released it, and the device decides.
-    `nodes`: use these, with the fallback that they have, and start none.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
     """
@@ -77,9 +73,7 @@ def live_matchup(
         in_process = with_tau_rules(names, simulated, rules, learned)
         live: dict[str, Policy | OnDevice] = dict(simulated)
         make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
-        if nodes is not None:
-            make_system = partial(nodes.system, scenario, profile, SPLIT)
-        elif bundle is not None:
+        if bundle is not None:
             live[LEARNED] = OnDevice(name=LEARNED)
             make_system = partial(launch_live_site, scenario, bundle, profile, SPLIT)
         observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
@@ -138,9 +132,9 @@ def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel
     return all_decisions.restrict(trained.pop()) if len(trained) == 1 else build_catalogue(all_decisions)
 
 
-def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel) -> RecordSources:
+def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:
     """The sources of two fields in records: latency predicted by the cost model of all decisions, and replays in the simulator."""
-    directory = ensure_model(scenario.model)
+    directory = directory or ensure_model(scenario.model)
     return RecordSources(
         exit_ends=load_manifest(directory).exit_ends,
         num_examples=len(load_sample(directory, SPLIT).labels),

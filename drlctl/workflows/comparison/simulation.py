@@ -84,12 +84,13 @@ def evaluate_simulated(
     root: Path,
     name: str | None = None,
     ray: str = "",
+    nodes: Sequence[str] = (),
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names` (default: `default_simulated_names`), `own` ones and the bundles, in a new run folder.
 
     Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
-    default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.
+    default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.  `nodes`: as in RunInfo.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidConfig for CLAIRVOYANT in a
     scenario that has no bound, and what `create_run` raises.
     """
@@ -109,7 +110,7 @@ def evaluate_simulated(
         [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_of_bundles(whole)], reference, REFERENCES
     )
     learned = LEARNED if bundles else None
-    folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name)
+    folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name, nodes=nodes)
     save_profile(profile, folder.profile)
     simulator, results = simulate_parts(_divided(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)

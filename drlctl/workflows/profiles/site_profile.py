@@ -6,7 +6,6 @@ Any device can report anything, so each figure is a median or a trimmed mean.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import median, median_low
 
 import numpy as np
@@ -17,18 +16,11 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, correct_speeds
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
-from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.generalist import measure_reference, within_profile
+from drlctl.serving.generalist import within_profile
 
 LARGEST_INPUT_BYTES = 1 << 28
-
-
-def build_site_profile(model_dir: Path, description: Scenario, requests: Sequence[Recorded]) -> Profile:
-    """`fit_to_requests` for the model in a folder, which runs on this host for some seconds.  Raises UnknownModel."""
-    reference = complete_reference(measure_reference(model_dir, description), model_dir, description.topology.device.filter)
-    return fit_to_requests(reference, description, requests)
 
 
 def fit_to_requests(reference: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:

@@ -1,99 +1,236 @@
-"""A site as its controller has seen it: the release in use, and the scenario and profile that fit the recorded requests."""
+"""One model of a site as its controller has seen it: the scenario and the profile that fit the recorded requests."""
 
 from __future__ import annotations
 
-import statistics
+import atexit
+import contextlib
+import shutil
+import tempfile
+import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
+from statistics import fmean, median_low
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import hardware_of
+from drlctl.envs.cost.model import allowed_decisions
+from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, with_settings
+from drlctl.envs.simulation.variation import with_edge_load
 from drlctl.envs.workload import mean_rate_per_s
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import InvalidRelease, UnknownModel
-from drlctl.runtime.models.build import find_model
+from drlctl.experiments.running.rollout import run_episode
+from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, unknown_name
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.serving.controller.recorder import Recorded, read_by_device
-from drlctl.serving.generalist import measure_reference
+from drlctl.runtime.profiling.profiler import complete_reference
+from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.serving.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
+from drlctl.serving.generalist import measure_reference, within_profile
+from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.description import read_site_scenario
 from drlctl.serving.site.folder import measured_dir
+from drlctl.serving.site.members import read_members
 from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.workflows.profiles.as_measured import FEWEST_REQUESTS, as_measured, typical_device
+from drlctl.system.site_devices import SiteDevice, ask_status
+from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
+from drlctl.workflows.profiles.site_profile import fit_to_requests
 
 MOST_REQUESTS = 10_000
 """About what the recorder keeps of a device."""
+FEWEST_REQUESTS = 100
+"""Of all devices.  They give the mean arrival rate to about a tenth."""
+FEWEST_OF_DEVICE = 20
+STALE_S = 24 * 3600.0
+"""A device does not count if its last request is so much older than that of another."""
+QUIET_FACTOR = 10
+"""All devices have as many requests in an episode.  So one whose requests are so much rarer than usual only counts as load."""
+LARGEST_LOAD = 3.0
+"""The load of others counts as at most this many times the capacity of the edge."""
+NUM_PROBES = 12
+"""Requests for each tier that measure a device without recorded ones."""
 
 
 class MeasuredSite(NamedTuple):
-    """What a training needs to know of a site."""
+    """What training and evaluation need to know of one model of a site."""
 
+    folder: Path
     pair: Pair
-    bundle: Bundle
-    """The policy in use."""
+    """Its world."""
+    policy: ModelPolicy
+    """The released one."""
     reference: Profile
-    requests: Sequence[Recorded]
-    has_examples: bool
-    """Whether the model's examples were found.  Only they tell what codecs for pictures cost."""
+    model_dir: Path
+    devices: Sequence[Timeline]
+    """In the order of the scenario's devices."""
+    notices: Sequence[str]
+    """What was found and what is left out, a line each."""
+    scratch: Path
+    """The folder with the scenario's traces, which ends with this process.  `keep_world` copies them."""
 
-    def describe(self) -> list[str]:
-        """What was found, a line for each part."""
-        scenario, profile = self.pair
-        first, last = self.requests[0], self.requests[-1]
-        load = scenario.workload
-        bursts = f", {load.burst_rate_per_s:.3g} in bursts of {load.burst_s:.2g} s" if load.burst_rate_per_s > load.rate_per_s else ""
-        others = statistics.fmean(min(request.observation.neighbours_load, 1.0) for request in self.requests)
-        lines = [
-            f"the last {len(self.requests)} requests of {last.device} to {profile.model}, over {last.at_s - first.at_s:,.0f} s",
-            *hardware_of(scenario, profile).describe(),
-            f"load: {mean_rate_per_s(load):.3g} requests/s{bursts}; deadline {load.deadline_s:g} s; others use {others:.0%} of the edge",
-        ]
-        if profile.files is not None:
-            lines.append(f"pictures: {profile.input_bytes / 1e3:,.0f} kB on average")
-        if profile.takes_pictures and not self.has_examples:
-            lines.append("the policy cannot encode pictures anew, because `drlctl models` does not list this version of the model")
-        return lines
+    def keep_allowed(self, bundle: Bundle) -> list[Decision]:
+        """Those of a bundle's choices that keep the site's limits on privacy and losses."""
+        allowed = set(allowed_decisions(self.pair.profile, self.pair.scenario))
+        return [decision for decision in bundle.manifest.cost_model.decisions if decision in allowed]
 
-
-def site_requests(site: Path, number: int = MOST_REQUESTS, fewest: int = FEWEST_REQUESTS) -> list[Recorded]:
-    """The last requests of the typical device to the model in use.  Raises InvalidRelease, TooFewRequests and OSError."""
-    manifest, _ = _in_use(site)
-    return typical_device(read_by_device(measured_dir(site), manifest.model, number), manifest.version, fewest)
+    @property
+    def live_profile(self) -> Profile:
+        """The profile for requests that carry the model's examples, which no application has to prepare first."""
+        profile = self.pair.profile
+        base_s = min(profile.overheads.base_s, self.reference.overheads.base_s)
+        profile = replace(profile, overheads=replace(profile.overheads, base_s=base_s))
+        if self.reference.files is None or profile.speeds is None:
+            return profile
+        decoding = {tier: speed.decoding for tier, speed in zip(profile.machines, profile.speeds, strict=True)}
+        return replace(profile, files=self.reference.files.slowed(decoding))
 
 
-def measured_site(site: Path, requests: Sequence[Recorded]) -> MeasuredSite:
-    """The site as these requests have met it.  Raises InvalidRelease if it has no intact release, and what `as_measured` raises."""
-    manifest, bundle = _in_use(site)
-    scenario = read_site_scenario(site)
-    reference = _build_reference(manifest, scenario)
-    pair = as_measured(reference, bundle.manifest, requests, scenario.allowance)
-    return MeasuredSite(pair, bundle, reference, requests, _folder_of(manifest) is not None)
+def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
+    """Fit a world to the recorded requests for a model, by default the site's first.  With too few, its own requests measure the devices.
 
-
-def _build_reference(manifest: Manifest, scenario: Scenario) -> Profile:
-    model_dir = _folder_of(manifest)
-    if model_dir is None:
-        return manifest_profile(manifest)
-    return measure_reference(model_dir, scenario)
-
-
-def _in_use(site: Path) -> tuple[Manifest, Bundle]:
-    """The first model of the site, and its bundle."""
-    folder = ReleaseFolder(site)
-    if not (number := folder.present()):
+    `settings` change that world, as in `with_settings`.  `only_connected`: leave out the devices that do not answer now.
+    Raises InvalidRelease without a site, InvalidInput for another model or if no device can be used, InvalidConfig and SystemFailure.
+    """
+    releases = ReleaseFolder(site)
+    if not (number := releases.present()):
         raise InvalidRelease(f"{site} is no site with a release: run this on the controller's host, or name the site's folder after --site")
-    release = folder.read(number).release
-    model = release.models[0]
-    return folder.manifest(model), folder.bundle(release, model.model)
+    release = releases.read(number).release
+    released = next((one for one in release.models if model in ("", one.model)), None)
+    if released is None:
+        raise InvalidInput(unknown_name("model of the site", model, list(release.versions)))
+    model_dir = releases.model_dir(released)
+    described = read_site_scenario(site)
+    wanted = with_settings(described, settings)
+    reference = measure_reference(model_dir, wanted)
+    scenario = replace(
+        leave_out_reuse(within_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
+    )
+    machines = read_members(site).machines
+    names = [machine.name for machine in machines if machine.tier == "device"]
+    recorded = read_timelines(site)
+    notices = described.topology.emulation_notice()
+    scratch = Path(tempfile.mkdtemp(prefix="drlctl-"))
+    atexit.register(shutil.rmtree, scratch, ignore_errors=True)
+
+    devices = [one for one in recorded if one.name in names and one.requests[0].observation.model == released.model]
+    if only_connected:
+        devices = [one for one in devices if _is_usable(site, one.name, notices)]
+    if devices := _choose_devices(devices):
+        scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
+    else:
+        notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
+        usable = [name for name in names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
+        if not usable:
+            raise InvalidInput("; ".join(["no device can be measured: let a device and an edge join, and see `drlctl status`", *notices]))
+        devices = [_probe(site, name, Pair(scenario, reference), model_dir) for name in usable]
+
+    usual = sorted(devices, key=lambda one: one.find_slowdown("device"))[len(devices) // 2]
+    profile = fit_to_requests(complete_reference(reference, model_dir, None), scenario, usual.requests)
+    clouds = [machine.name for machine in machines if machine.tier == "cloud"]
+    if not profile.has_cloud:
+        scenario = replace(scenario, topology=replace(scenario.topology, cloud_uplink=None))
+    scenario = replace(scenario, topology=replay_topology(scenario.topology, devices, usual, clouds, scratch))
+    load = _estimate_other_load(recorded, devices, len(names)) / profile.machines["edge"].cores.number
+    if len(names) == 1:  # so whatever else the edge reports is in no record
+        load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
+    scenario = with_settings(replace(scenario, background=with_edge_load(scenario, profile, min(load, LARGEST_LOAD))), settings)
+    if leave_out_reuse(described) != described:
+        notices.append("caches and frame filters are left out: every request is computed")
+    notices[:0] = _describe(scenario, profile, devices, load)
+    return MeasuredSite(
+        site, Pair(scenario, profile), releases.policy(release, released.model), reference, model_dir, devices, notices, scratch
+    )
 
 
-def _folder_of(manifest: Manifest) -> Path | None:
-    """The user's folder of this version.  A site has the files that nodes need, but not the examples."""
+def read_timelines(site: Path) -> list[Timeline]:
+    """The recent requests of each device to each model, in its released version.  Raises InvalidRelease and OSError."""
+    releases = ReleaseFolder(site)
+    timelines = []
+    for model, version in releases.read(releases.present()).release.versions.items():
+        for requests in read_by_device(measured_dir(site), model, MOST_REQUESTS):
+            of_version = [request for request in requests if request.observation.version == version]
+            if len(of_version) > 1:
+                timelines.append(Timeline(of_version))
+    newest_s = max((one.requests[-1].at_s for one in timelines), default=0.0)
+    return [one for one in timelines if one.requests[-1].at_s >= newest_s - STALE_S]
+
+
+def _choose_devices(recorded: Sequence[Timeline]) -> list[Timeline]:
+    """The devices that are simulated; none if there are too few requests."""
+
+    def has_choice(request: Recorded) -> bool:
+        return request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
+
+    devices = [one for one in recorded if sum(map(has_choice, one.requests)) >= FEWEST_OF_DEVICE]
+    if sum(len(one.requests) for one in devices) < FEWEST_REQUESTS:
+        return []
+    usual_gap_s = median_low(one.gaps_s.mean() for one in devices)
+    return sorted((one for one in devices if one.gaps_s.mean() <= QUIET_FACTOR * usual_gap_s), key=lambda one: one.name)
+
+
+def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
+    """Whether a device answers, and knows its own speed and that of an edge.  If not, `notices` gets the reason."""
     try:
-        model_dir = find_model(manifest.model)
-    except UnknownModel:
-        return None
-    return model_dir if model_dir is not None and load_manifest(model_dir).version == manifest.version else None
+        if {"device", "edge"} <= reported_speeds(ask_status(site, device).telemetry, "").keys():
+            return True
+        notices.append(f"left out: device {device} reaches no edge")
+    except SystemFailure as exc:
+        notices.append(f"left out: {exc}")
+    return False
+
+
+def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
+    """Let a device send a light load to each tier that it reaches and may use.  The controller records none of it."""
+    scenario, reference = described
+    nodes = ask_status(site, name).telemetry
+    speeds = reported_speeds(nodes, reference.model_version)
+    record = partial(Recorded, device=name, speeds=speeds, memory_bytes={node.tier: node.memory_bytes for node in nodes})
+    slowest_s = reference.host_full_model_s * max(one.speed.slowdown for one in speeds.values())
+    rate_per_s = 1 / (0.1 + 2 * slowest_s)
+    light = replace(scenario.workload, num_requests=NUM_PROBES, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, deadline_s=60.0)
+    allowed = allowed_decisions(reference, scenario)
+    decisions = [decision for decision in reference.on_each_tier(reference.full_variant)[: len(speeds)] if decision in allowed]
+    requests = []
+    with contextlib.closing(SiteDevice(site, name, Pair(replace(scenario, workload=light), reference), model_dir, decisions)) as device:
+        for decision in decisions:
+            began_at_s = time.time()
+            episode = run_episode(device, Static("probe", decision), 0)
+            for outcome in episode.outcomes:
+                if (choice := episode.choices.get(outcome.request_id)) is not None:
+                    seen = choice.observation
+                    requests.append(record(at_s=began_at_s + seen.at_s, observation=seen, ended=ended_of(seen.request_id, outcome)))
+    if sum(request.observation.nodes[1].reachable for request in requests) < 2:
+        raise SystemFailure(f"device {name} was too busy to be measured, or has lost its edge; see `drlctl status`, and try again")
+    return Timeline(requests)
+
+
+def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timeline], num_devices: int) -> float:
+    """Cores of edges that other models and devices keep busy.  Devices beyond the recorder's limit count like the recorded ones."""
+    num_unrecorded = max(0, num_devices - MAX_RECORDED_DEVICES)
+    load = 0.0
+    for one in recorded:
+        weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES
+        load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.steps_s.sum())
+    return load
+
+
+def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline], load: float) -> list[str]:
+    workload = scenario.workload
+    lines = [f"{profile.model} on {len(devices)} device(s) and {scenario.topology.num_edges} edge(s)"]
+    lines += hardware_of(scenario, profile).describe()
+    for device in devices:
+        if workload.arrivals and (link := trace_uplink([device])):
+            lines.append(
+                f"{device.name}: {len(device.requests)} recorded requests, {1 / device.gaps_s.mean():.3g} a second;"
+                f" without a server for {link.outage_share:.1%} of the time"
+            )
+    lines.append(
+        f"load: {mean_rate_per_s(workload):.3g} requests/s of {profile.input_bytes / 1e3:,.1f} kB; deadline {workload.deadline_s:g} s;"
+        f" other models and devices use {load:.0%} of an edge"
+    )
+    return lines

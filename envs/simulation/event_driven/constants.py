@@ -63,6 +63,9 @@ class SimulationConstants:
             allowance=scenario.allowance,
         )
         self.configs = node_configs(device, self.topology.num_devices)
+        if not self.profile.has_cloud:
+            below = [config for config in self.configs if config.tier != "cloud"]
+            self.configs = [msgspec.structs.replace(config, upstream="") if config.tier == "edge" else config for config in below]
 
     def worker_of(self, node: NodeConfig) -> Worker:
         """The workers of a node. Those of equal nodes share what they have computed."""

@@ -107,6 +107,8 @@ class EventEpisode:
         zero_s = time_zero_s(topology)
         first_s, edges_s, *others_s = first_pings_s(topology, seed)
         starts_s = [BOOT_S, *[edges_s] * topology.num_edges, first_s, *others_s]
+        if not self._constants.profile.has_cloud:
+            del starts_s[0]
         for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
             node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, below=b""))
             self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.identity.tier, 0))

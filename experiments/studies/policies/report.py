@@ -18,6 +18,7 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.conclusions import conclude, fallback_notice, host_notice, lost_episodes, seeds_notice
 from drlctl.experiments.studies.policies.cost_terms import cost_definition
+from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.tables import gap_grid, job_grid, policies_grid
 from drlctl.experiments.studies.policies.verdict import verdict_blocks
@@ -40,7 +41,17 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
         from drlctl.experiments.studies.policies.figures import run_plots
 
         plots = run_plots(folder, summary, live, records)
-    return policies_report(summary, folder.load_scenario().objective, records, plots, live)
+    report = policies_report(summary, folder.load_scenario().objective, records, plots, live)
+    if not summary.nodes:
+        return report
+    gains = describe_gains(summary)
+    blocks: list[Block] = []
+    if (path := RunFolder(folder.world).summary).exists():
+        world = load_summary(path)
+        gains += describe_gains(world)
+        blocks = [Text(["", _episodes(world)]), policies_grid(world, name="world"), Text([conclude(world).headline])]
+    *results, files = report.sections
+    return Report(report.title, [Section("", [Text(gains, "headline")]), *results, Section("In the site's world", blocks), files])
 
 
 def policies_report(

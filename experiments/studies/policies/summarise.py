@@ -79,7 +79,7 @@ def summarise(
         versions=info.versions,
         system="live" if simulator is None else "simulated",
         simulator=simulator,
-        emulation=tuple(scenario.topology.emulation_notice()),
+        emulation=() if info.nodes else tuple(scenario.topology.emulation_notice()),  # a site's scenario replays what is real
         nodes=info.nodes,
         modelled=MODELLED,
         kept_awake=any(record.kept_awake for record in records),

@@ -118,7 +118,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     emulation: tuple[str, ...]
     """One sentence for each emulated part of the topology."""
     nodes: tuple[str, ...]
-    """Sentences about the nodes, if they were running before."""
+    """Sentences about the site whose policy is evaluated; empty without one."""
     modelled: tuple[str, ...]
     """One sentence for each figure that is modelled, not measured."""
     kept_awake: bool

@@ -15,7 +15,6 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.live.remote import check_versions
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import stored_files
@@ -111,8 +110,6 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
     difference = f"has version {before.version} of net, expected {after.version}; copy"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
-    with pytest.raises(UnknownModel, match=f"the {behind} {difference}"):
-        check_versions(after, report)
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:

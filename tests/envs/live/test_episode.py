@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.scenario import load_scenario
-from drlctl.envs.workload import BACKGROUND_ID
+from drlctl.envs.workload import BACKGROUND_ID, draw_requests
 from drlctl.runtime.messages import Decision, Submit
 from tests.envs.profiles import make_observation
 
@@ -21,6 +21,7 @@ SCENARIO = msgspec.structs.replace(CONGESTED, workload=msgspec.structs.replace(C
 BUDGET_S = SCENARIO.topology.decision_budget_s
 TICK_S = 0.002
 WORK_S = 0.03
+REQUESTS = draw_requests(SCENARIO.workload, 1, 10)
 
 
 class Play:
@@ -28,7 +29,7 @@ class Play:
 
     def __init__(self, thinking_s: list[float], *, waits: bool) -> None:
         """`thinking_s`: the agent's time for each decision."""
-        self.episode = LiveEpisode(SCENARIO, 1, 7, 10, waits=waits)
+        self.episode = LiveEpisode(SCENARIO, 1, 7, REQUESTS, waits=waits)
         self.deciders: list[tuple[int, str]] = []
         """Index and decider of each request that counts."""
         self.latencies_s: list[float] = []
@@ -93,7 +94,7 @@ def test_a_workload_that_does_not_wait_leaves_requests_to_the_fallback() -> None
 
 def test_the_background_load_waits_too() -> None:
     """Nothing is due while the agent is away."""
-    episode = LiveEpisode(SCENARIO, 1, 7, 10, waits=True)
+    episode = LiveEpisode(SCENARIO, 1, 7, REQUESTS, waits=True)
     first_s = episode.arrives_at_s(0)
     assert episode.take_request(first_s) is not None
     episode.observed(make_observation(request_id=episode.wire_id(0)), first_s)
@@ -104,9 +105,9 @@ def test_the_background_load_waits_too() -> None:
 @pytest.mark.parametrize("number", [0, (1 << EPISODE_BITS) - 1])
 def test_ids_on_the_wire_are_those_of_requests(number: int) -> None:
     """Request ids on the wire identify the episode and the request.  Those of background requests are no request's."""
-    episode = LiveEpisode(SCENARIO, 1, number, 10)
+    episode = LiveEpisode(SCENARIO, 1, number, REQUESTS)
     request_id, background_id = episode.wire_id(7), BACKGROUND_ID | episode.wire_id(7)
     for wire_id in (request_id, background_id):
         Submit(request_id=wire_id, model="digits-cnn", deadline_s=1.0)
     assert (episode.index_of(request_id), episode.index_of(background_id)) == (7, None)
-    assert LiveEpisode(SCENARIO, 1, number ^ 1, 10).index_of(request_id) is None
+    assert LiveEpisode(SCENARIO, 1, number ^ 1, REQUESTS).index_of(request_id) is None

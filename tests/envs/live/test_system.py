@@ -98,25 +98,6 @@ def test_an_abandoned_episode_leaves_nothing_to_the_next(live: LiveSystem) -> No
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(20))
 
 
-def test_an_attached_environment_waits_for_its_agent(live: LiveSystem) -> None:
-    """On running nodes, an agent that is far too late once decides that request itself, and `info` has the wait.  The nodes stay."""
-    with gymnasium.make("drlctl/OffloadLive-v0", scenario=live.scenario, address=live._device.address) as env:
-        _, info = env.reset(seed=3)
-        late = info["request_id"]
-        threading.Event().wait(0.4)
-        infos, over = [], False
-        while not over:
-            _, _, over, truncated, info = env.step(0)
-            assert not truncated, info["error"]
-            infos.append(info)
-    outcomes = [outcome for info in infos for outcome in info["outcomes"]]
-    assert sorted(outcome.request_id for outcome in outcomes) == list(range(20))
-    assert infos[0]["waited_s"] >= 0.4
-    assert [(one.decided_by, one.decision) for one in outcomes if one.request_id == late] == [("client", infos[0]["decision"])]
-    assert live._nodes is not None
-    live._nodes.check()
-
-
 def test_deciding_without_a_request_is_an_error(live: LiveSystem) -> None:
     """`execute` before `reset` raises an error that says so."""
     with pytest.raises(SystemFailure, match="call reset first"):

@@ -23,6 +23,8 @@ from drlctl.runtime.messages import (
     Decided,
     Decision,
     Declined,
+    DeviceAnswer,
+    DeviceCall,
     DeviceReport,
     DevicesQuery,
     DevicesReport,
@@ -153,6 +155,8 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Rollout(present=ReleaseRef(number=1, sha256="0a" * 32, num_bytes=9, max_drift=2.0), turn=TrialTurn(number=1, is_candidates=True)), []),
     (NodeReport(name="edge", tier="edge", release=ReleaseView(present=1, held=(1, 2))), []),
     (JoinQuery(request_id=1, name="pi", key="0a" * 32, proof="0b" * 64), []),
+    (DeviceCall(request_id=1, device="pi", caller=7, has_more=True), [np.arange(4, dtype=np.uint8)]),
+    (DeviceAnswer(request_id=1, error="it has lost the episode"), []),
     (MembershipQuery(request_id=1, place=Place(hosts=("10.0.0.2",), port=7000), is_exact=True), []),
     (
         Membership(

@@ -5,17 +5,12 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.simulation.compiled.simulator import VectorSim
-from drlctl.envs.workload import mean_rate_per_s
 from drlctl.serving.controller.recorder import REQUESTS_NAME, Recorded, Recorder, read_by_device
-from drlctl.workflows.profiles.refit import refit
 from tests.drlctl.processes import until
-from tests.drlctl.serving.world import RATE_BYTES_PER_S, World, make_pair, supervised, true_model
+from tests.drlctl.serving.world import World, supervised
 
 
 def read_recorded(folder: Path, number: int) -> list[Recorded]:
@@ -64,26 +59,6 @@ def test_a_device_pushes_out_only_its_own_requests(tmp_path: Path, monkeypatch: 
     assert [each.at_s for each in quiet] == [0, 102]
     assert (loud[-1].device, loud[-1].at_s) == ("../loud", 100)
     assert len(loud) < 20
-
-
-@pytest.mark.slow
-def test_the_simulator_gets_the_measured_speeds_links_and_load(tmp_path: Path) -> None:
-    scenario, profile = refit(make_pair(), record(tmp_path, 300, uplink=10, edge=3, device=0.5))
-    fitted = build_cost_model(profile, scenario, true_model().decisions)
-    assert fitted.mean("edge_s") == pytest.approx(3 * true_model().mean("edge_s"))
-    assert fitted.mean("device_s") == pytest.approx(0.5 * true_model().mean("device_s"))
-    assert fitted.link_ranges[0].lowest_bytes_per_s == pytest.approx(RATE_BYTES_PER_S / 10)
-    assert mean_rate_per_s(scenario.workload) == pytest.approx(20)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("load", [0.0, 0.6])
-def test_the_simulated_edge_reports_the_load_that_the_real_one_did(tmp_path: Path, load: float) -> None:
-    requests = [replace(each, observation=replace(each.observation, neighbours_load=load)) for each in record(tmp_path, 100, edge=2)]
-    sim = VectorSim(*refit(make_pair(), requests), 32, pool_size=1)
-    sim.reset(range(32))
-    seen = [sim.step(np.zeros(32, np.int64)).raw.neighbours_load for _ in range(sim.num_requests - 1)]
-    assert np.mean(seen[10:]) == pytest.approx(load, rel=0.1)
 
 
 @pytest.mark.slow

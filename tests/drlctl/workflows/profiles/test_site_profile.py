@@ -14,12 +14,13 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
+from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.generalist import within_profile
+from drlctl.serving.generalist import measure_reference, within_profile
 from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.workflows.profiles.site_profile import build_site_profile, fit_to_requests
+from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
@@ -84,7 +85,10 @@ def test_the_profile_of_an_emulated_site_says_so() -> None:
 def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
     folder = ReleaseFolder(tmp_path)
     description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])
-    profile = build_site_profile(folder.model_dir(folder.add_model(digits_model)), description, [record_on_edge()])
+    model_dir = folder.model_dir(folder.add_model(digits_model))
+    profile = fit_to_requests(
+        complete_reference(measure_reference(model_dir, description), model_dir, None), description, [record_on_edge()]
+    )
     assert list(profile.variants) == ["fp32", "int8"]
     for info in profile.variants.values():
         assert info.batch_fixed_fraction is not None

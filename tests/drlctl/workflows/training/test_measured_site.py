@@ -1,55 +1,65 @@
-"""Tests of training and learning for a site, from the requests that its controller has recorded."""
+"""Tests of the choice of a site's devices and load, from the requests that its controller has recorded."""
 
 from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import load_bundle
+from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.keys.keyring import make_keys
-from drlctl.serving.controller.recorder import Recorder, read_by_device
-from drlctl.serving.model_policy import ModelPolicy
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.serving.controller.recorder import Recorder
 from drlctl.serving.site.folder import measured_dir
+from drlctl.serving.site.members import changing_members
 from drlctl.workflows.publishing import publish
-from tests.drlctl.bundles import generalist_bundle
+from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.training.measured_site import measured_site, read_timelines
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
-from tests.drlctl.workflows.profiles.test_as_measured import requests_at
+from tests.drlctl.workflows.profiles.test_recorded_world import requests_at
 
 
-@pytest.fixture
-def site(digits_model: Path, tmp_path: Path) -> Path:
-    """With the generalist, and 120 requests in 3 s of a device that is 40 times slower than the reference."""
-    folder = tmp_path / "site"
-    make_keys(folder / "keys")
-    publish(folder, [digits_model], [ModelPolicy(generalist_bundle(digits_model))])
+def test_the_world_has_the_description_and_the_busy_members(digits_model: Path, tmp_path: Path) -> None:
+    prepare_site(tmp_path)
+    publish(tmp_path, [digits_model], settings=["objective.error=7", "techniques.early_exit=true"])
+    with pytest.raises(InvalidInput, match="no device can be measured"):
+        measured_site(tmp_path)
+    with pytest.raises(InvalidInput, match="digits-cnn"):
+        measured_site(tmp_path, "digits")
+
     manifest = load_manifest(digits_model)
-    requests = requests_at((number / 40 for number in range(120)), 40.0)
-    seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
-    with closing(Recorder(measured_dir(folder))) as recorder:
-        recorder.add([replace(request, observation=seen) for request in requests])
-        until(lambda: sum(map(len, read_by_device(measured_dir(folder), manifest.model, 200))) == 120)
-    return folder
-
-
-def test_a_policy_is_trained_for_the_site(site: Path, tmp_path: Path, run_here: RunHere) -> None:
-    small = ("--n-timesteps", "1024", "--set", "workload.num_requests=20", "--set", "queue_factors=[1,1,1]")
-    done = run_here("train", "--site", str(site), *small, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert "load: 40 requests/s; deadline 0.5 s" in done.stderr
-    assert "cloud" not in done.stderr
-    assert done.stdout.splitlines()[-1] == f"next: drlctl release --site {site} --bundle runs/train/bundle"
-    trained = load_bundle(tmp_path / "runs/train/bundle")
-    assert trained.manifest.cost_model.speeds is not None
-    assert trained.manifest.cost_model.speeds[0].slowdown == 40.0
+    with closing(Recorder(measured_dir(tmp_path))) as recorder, changing_members(tmp_path) as members:
+        for name, gap_s, busy_s in (("busy", 0.1, 0.05), ("quiet", 5.0, 2.0), ("removed", 0.1, 0.0)):
+            if name != "removed":
+                members.add(name, OwnKey(new_seed()).public, "device")
+            requests = requests_at(np.arange(120) * gap_s)
+            seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
+            ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0))
+            recorder.add([replace(request, device=name, observation=seen, ended=ended) for request in requests])
+        until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 360)
+    found = measured_site(tmp_path, settings=["workload.deadline_s=0.9"])
+    scenario = found.pair.scenario
+    assert [device.name for device in found.devices] == ["busy"]
+    assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
+    assert "other models and devices use 10% of an edge" in found.notices[-1], "0.4 of 4 cores"
+    assert mean_rate_per_s(scenario.background) > 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("line", ["train --site a=b", "train --site=a=b"])
-def test_a_folder_that_is_no_site_is_named(tmp_path: Path, run_here: RunHere, line: str) -> None:
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("train --site a=b", 65, "a=b is no site"),
+        ("evaluate --site=a=b", 65, "a=b is no site"),
+        ("train --release", 2, "needs --site"),
+        ("evaluate --site --set workload.max_similarity=1", 2, "changes only"),
+    ],
+)
+def test_wrong_options_are_named(tmp_path: Path, run_here: RunHere, line: str, code: int, text: str) -> None:
     done = run_here(*line.split(), cwd=tmp_path)
-    assert (done.returncode, "error: a=b is no site" in done.stderr) == (65, True), done.stderr
+    assert (done.returncode, text in done.stderr) == (code, True), done.stderr

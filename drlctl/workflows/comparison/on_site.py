@@ -1,0 +1,181 @@
+"""`drlctl evaluate --site` as functions: a site's policy against the heuristics, in the site's world and on its machines."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.speeds import TierSpeed, at_speeds
+from drlctl.envs.pairing import Pair
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
+from drlctl.experiments.studies.policies.simulated import SPLIT
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, heuristics_among
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import write_json
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.progress import Progress
+from drlctl.serving.choosers import name_chooser
+from drlctl.system.site_devices import SiteDevice
+from drlctl.workflows.comparison.evaluation import with_evaluation
+from drlctl.workflows.comparison.matchup import heuristics_in, record_sources
+from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names, reference_policy
+from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, policies_of
+from drlctl.workflows.profiles.recorded_world import keep_world
+from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
+
+LIVE_EPISODE_S = 20.0
+"""Usual length of a live episode, in which a site has twice its load."""
+FEWEST_LIVE_REQUESTS = 10
+
+
+class SiteComparison(NamedTuple):
+    """The policies that are compared for a site.  `plan_comparison` makes it."""
+
+    site: MeasuredSite
+    bundle: Path
+    """The bundle as the usual device would use it."""
+    names: list[str]
+    """All policies, for the simulator."""
+    live_names: list[str]
+    """Those that run live, beside the heuristic that is best in the simulator."""
+    reference: str
+    """The policy whose gains the report tells."""
+
+
+def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None) -> SiteComparison:
+    """Compare the released policy, or a bundle, with those of one tier, and with `names` or else all fast heuristics.
+
+    Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
+    """
+    scenario, profile = site.pair
+    absent = set() if profile.has_cloud else {"cloud-only"}
+    if absent.intersection(names):
+        raise InvalidInput("the policy cloud-only needs a cloud, and the site reaches none; leave it out")
+    subject = LEARNED
+    if bundle is None and site.policy.chooser:
+        subject = _find_chooser(site.policy.chooser, names)
+    live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
+    all_names = sorted({*live_names, *(names or default_simulated_names(scenario))} - absent)
+    heuristics_in(all_names, scenario, [LEARNED])
+    reference = reference_policy([*all_names, CLAIRVOYANT], reference, [subject])
+    fitted = _fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle), site)
+    save_bundle(fitted, site.scratch / "bundle")
+    if "queue-price-tuned" in all_names:
+        site = site._replace(pair=Pair(with_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
+    return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
+
+
+def _find_chooser(chooser: str, names: Sequence[str]) -> str:
+    """The released rule, class or agent on this host.  A release has only the name and the hash of a file."""
+    name = chooser.partition("@")[0]
+    is_here = name == chooser or Path(name.partition(":")[0]).is_file()
+    for target in [*names, name] if is_here else names:
+        if name_chooser(target) == chooser:
+            return target
+    raise InvalidInput(f"the site runs {chooser}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
+
+
+def _fit_bundle(bundle: Bundle, site: MeasuredSite) -> Bundle:
+    """Do as a device does: keep the choices that the site allows, and follow the speeds of the nodes."""
+    scenario, profile = site.pair
+    bundle.check_model(scenario)
+    bundle.check_version(profile.model_version)
+    decisions = site.keep_allowed(bundle)
+    measured = zip(TIERS, profile.speeds or (), strict=True)
+    speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
+    fitted = bundle.fitted(at_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
+    return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=decisions_digest(decisions)))
+
+
+def simulate_site(
+    plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress
+) -> tuple[RunFolder, Summary]:
+    """Compare the policies in the site's world, which is kept in the new run folder.  Arguments and errors as for `evaluate_simulated`."""
+    scenario, profile = plan.site.pair
+    folder, summary = evaluate_simulated(
+        scenario,
+        profile,
+        bundles=[plan.bundle],
+        names=plan.names,
+        reference=plan.reference,
+        num_episodes=num_episodes,
+        root=root,
+        name=name,
+        ray=ray,
+        nodes=plan.site.notices,
+        progress=progress,
+    )
+    keep_world(Pair(for_evaluation(scenario), profile), folder.path)
+    return folder, summary
+
+
+def evaluate_site(
+    plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress, num_requests: int | None
+) -> tuple[RunFolder, Summary]:
+    """Compare the policies on the site's machines, after `simulate_site` has done so in the subfolder world/ of the new run.
+
+    `num_requests`: of each device in a live episode; None: those of about LIVE_EPISODE_S.  Raises what `compare` raises.
+    """
+    site = plan.site
+    live = _make_live_world(site, num_requests)
+    scenario, profile = live
+    reference = reference_policy(plan.names, plan.reference, ())
+    learned = LEARNED if LEARNED in plan.live_names else reference
+    folder = create_run(
+        root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
+    )
+    keep_world(live, folder.path)
+    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, progress)
+    best = next((name for name in heuristics_among(simulated.policies, LEARNED) if name != learned), learned)
+    bundle = load_bundle(plan.bundle)
+    names = tuple(sorted({*plan.live_names, reference, best}))
+    decisions = build_cost_model(profile, scenario)
+    part = SimulatedPart(scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0))
+    policies = {name: policy for name, (policy,) in policies_of(part, decisions).items() if name in names}
+
+    def connect() -> SiteDevice:
+        first, *others = (
+            SiteDevice(site.folder, device.name, live, site.model_dir, bundle.manifest.cost_model.decisions, index=index)
+            for index, device in enumerate(site.devices)
+        )
+        first.other_devices = others
+        return first
+
+    matchup = Matchup(
+        scenario=scenario,
+        policies=policies,
+        make_system=connect,
+        simulated_policies=policies,
+        make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
+        fallback=QueuePrice(decisions),
+        best_heuristic=best,
+        sources=record_sources(scenario, profile, decisions, site.model_dir),
+    )
+    began_at_s = time.time()
+    compare(matchup, folder, progress)
+    num_beside = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
+    notice = f"live requests had the model's examples, of {profile.input_bytes / 1e3:,.1f} kB, and ran beside {num_beside} of applications"
+    write_json(folder.info, replace(folder.load_info(), nodes=(*site.notices, notice)))
+    return folder, summarise_run(folder)
+
+
+def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
+    """The world of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
+    scenario = site.pair.scenario
+    longest_gap_s = max(device.gaps_s.mean() for device in site.devices) if scenario.workload.arrivals else 1 / scenario.workload.rate_per_s
+    usual = min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S / longest_gap_s)))
+    evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it takes time from services here
+    scenario = with_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)
+    return Pair(for_evaluation(scenario), site.live_profile)

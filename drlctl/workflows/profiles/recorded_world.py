@@ -1,0 +1,272 @@
+"""The world that a site's requests have met, as a scenario: its devices and edges, and traces of their arrivals and links.
+
+Any device can report anything, so each figure is held within the limits of a scenario.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from statistics import median, median_low
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.arrivals import DEVICE_HEADER
+from drlctl.envs.inputs import InputsConfig
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.workload import WorkloadConfig
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.runtime.config import named_files
+from drlctl.runtime.messages import TIERS, LinkView, RouteView
+from drlctl.runtime.profiling.profile import save_profile
+from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, without_emulation
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, TRACE_S, ConstantRate, TraceRate
+from drlctl.serving.controller.recorder import Recorded
+
+SHORTEST_GAP_S = 1e-4
+LONGEST_GAP_S = 10.0
+"""A pause counts as at most this long.  All queues are empty by then, and the simulator would only compute more heartbeats."""
+HOLE_S = 1.0
+"""If a device was cut off between two recorded requests that are further apart, the reports of others may have been lost."""
+FASTEST_BYTES_PER_S = 1e11
+LONGEST_DELAY_S = 9.0
+OWN_LINK_RATIO = 2.0
+"""An edge gets a link of its own if its rate or delay differs from the usual one by more than this factor."""
+OWN_LINK_OUTAGE = 0.01
+"""Or if it was unreachable for this share of the time more."""
+
+
+class Timeline:
+    """The requests of one device in the order of their arrival.  There must be at least two."""
+
+    def __init__(self, requests: Sequence[Recorded]) -> None:
+        # A stalled link delays reports, so only the device's own clock has the true gaps.  That clock begins anew at each boot.
+        # Its distance to the controller's is the least one of all later reports.
+        own_s = np.array([request.observation.at_s for request in requests])
+        distance_s = np.array([request.at_s for request in requests]) - own_s
+        at_s = own_s + np.minimum.accumulate(distance_s[::-1])[::-1]
+        self.name = requests[0].device
+        self.requests = [requests[index] for index in at_s.argsort()]
+        gaps_s = np.diff(np.sort(at_s))
+        cut_off_s = np.diff([request.cut_off_s for request in self.requests]).clip(0, gaps_s) * (gaps_s > HOLE_S)
+        self.holes_s = np.minimum(cut_off_s, TRACE_S)
+        """[R - 1] outage between each request and the next that no recorded request has seen."""
+        self.steps_s = (gaps_s - cut_off_s).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+        """[R - 1] the rest of the time between them."""
+        self.gaps_s = self.steps_s[self.holes_s == self.holes_s.min()]
+        """The gaps in which no request is missing."""
+
+    def find_slowdown(self, tier: str) -> float:
+        """The median slowdown of the device, or of its home edge."""
+        return median(speed.speed.slowdown for request in self.requests for name, speed in request.speeds.items() if name == tier)
+
+
+def replay_arrivals(described: WorkloadConfig, devices: Sequence[Timeline], folder: Path) -> WorkloadConfig:
+    """The workload with each device's own arrivals, in a file in `folder`, and with the median deadline and privacy limit."""
+    lines = [",".join(DEVICE_HEADER)]
+    for index, device in enumerate(devices):
+        lines += [f"{at_s:.4f},{index}" for at_s in (0.0, *device.gaps_s.cumsum())]
+    rate_per_s = 1 / float(np.concatenate([device.gaps_s for device in devices]).mean())
+    deadline_s = median(median(request.ended.deadline_s for request in device.requests) for device in devices)
+    similarity = median_low(median_low(request.observation.max_similarity for request in device.requests) for device in devices)
+    return replace(
+        described,
+        arrivals=_write_trace(folder, "arrivals-{}.csv", "\n".join(lines).encode()),
+        rate_per_s=rate_per_s,
+        burst_rate_per_s=rate_per_s,
+        num_requests=min(described.num_requests, max(len(device.requests) for device in devices)),
+        deadline_s=float(np.clip(deadline_s, 1e-3, 60.0)),
+        max_similarity=min(similarity, described.max_similarity),
+    )
+
+
+def leave_out_reuse(scenario: Scenario) -> Scenario:
+    """The scenario without caches and frame filter.  Its few examples repeat far more often than the inputs of applications."""
+    tiers = {tier: replace(scenario.topology.tier(tier), cache=None, filter=None) for tier in TIERS}
+    return replace(scenario, topology=replace(scenario.topology, **tiers), workload=replace(scenario.workload, inputs=InputsConfig()))
+
+
+# ---------------------------------------------------------------- links
+
+
+class RecordedLink(NamedTuple):
+    """A link as some devices have seen it."""
+
+    traces: list[dict[str, list[float]]]
+    """The lines of a trace file, one for each device."""
+    rate_bytes_per_s: float
+    """The median while it was up."""
+    delay_s: float
+    outage_share: float
+
+    def differs_from(self, usual: RecordedLink) -> bool:
+        """Whether it is another link than the usual one.  Delays below a millisecond are noise."""
+        ratios = [self.rate_bytes_per_s / usual.rate_bytes_per_s, (self.delay_s + 1e-3) / (usual.delay_s + 1e-3)]
+        return max(*ratios, 1 / min(ratios)) > OWN_LINK_RATIO or self.outage_share > usual.outage_share + OWN_LINK_OUTAGE
+
+
+def _list_routes(request: Recorded) -> list[RouteView]:
+    """The routes whose first server the device reached at this request, the chosen one first."""
+    seen = request.observation
+    chosen = RouteView(name=seen.route, edge=seen.nodes[1], cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1])
+    return [route for route in (chosen, *seen.routes) if route.edge.reachable]
+
+
+def trace_uplink(devices: Sequence[Timeline], servers: Collection[str] = ()) -> RecordedLink | None:
+    """The link from devices to some servers, by default to any.  None if they have never reached one."""
+
+    def find_views(routes: list[RouteView]) -> list[LinkView]:
+        return [route.uplink for route in routes if route.name in servers or not servers]
+
+    return _trace_link(devices, find_views, has_holes=True)
+
+
+def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedLink | None:
+    def find_views(routes: list[RouteView]) -> list[LinkView] | None:
+        through = [route for route in routes if route.name in edges]
+        if not through:
+            return None
+        return [route.wan for route in through if route.cloud.reachable]
+
+    return _trace_link(devices, find_views, has_holes=False)
+
+
+def _trace_link(
+    devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None], *, has_holes: bool
+) -> RecordedLink | None:
+    """`find_views` gives no view of a link that is down, and None if that is unknown.  A trace begins when its link is first up."""
+    traces = []
+    views = []
+    down_s = total_s = 0.0
+    for device in devices:
+        periods: list[tuple[float, float]] = []
+        for request, step_s, hole_s in zip(device.requests, device.steps_s, device.holes_s, strict=False):
+            found = find_views(_list_routes(request))
+            if found:
+                views.append(found[0])
+                periods.append((step_s, min(found[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)))
+            elif found is not None and periods:
+                periods.append((step_s, 0.0))
+            if has_holes and hole_s and periods:
+                periods.append((hole_s, 0.0))
+        if periods:
+            lengths_s, rates = np.array(periods).T
+            mbps = (rates * 8e-6).round(4).tolist()
+            traces.append({"t": [0.0, *lengths_s.cumsum().round(4).tolist()], "mbps": [*mbps, mbps[-1]]})
+            down_s += lengths_s[rates == 0].sum()
+            total_s += lengths_s.sum()
+    if not views:
+        return None
+    rate = np.clip(median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)
+    return RecordedLink(traces, float(rate), min(median(view.delay_s for view in views), LONGEST_DELAY_S), down_s / total_s)
+
+
+def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path) -> LinkConfig:
+    """A link that the site emulates stays as it is described, because live episodes then have the simulator's rates."""
+    if described.emulated or link is None:
+        return described
+    path = _write_trace(folder, "link-{}.jsonl", msgspec.json.Encoder().encode_lines(link.traces))
+    return LinkConfig(rate=TraceRate(path=path), down_rate=ConstantRate(bytes_per_s=link.rate_bytes_per_s), delay_s=link.delay_s)
+
+
+def _write_trace(folder: Path, pattern: str, content: bytes) -> str:
+    """The name has a hash of the content, because readers cache traces by their paths."""
+    path = folder / pattern.format(hashlib.sha256(content).hexdigest()[:8])
+    path.write_bytes(content)
+    return str(path)
+
+
+# ---------------------------------------------------------------- machines
+
+
+def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Timeline, clouds: Collection[str], folder: Path) -> Topology:
+    """The described topology with these devices, the edges that they use, and traces of their links, in files in `folder`.
+
+    `usual`: the device whose speeds the profile has.  `clouds`: the names of the site's clouds.  Each device must have reached an edge.
+    """
+    keeps_home = described.routing_in_force == "home"
+    used = {device.name: _list_edges(device, clouds)[: 1 if keeps_home else None] for device in devices}
+    edges = sorted({edge for names in used.values() for edge in names})
+    any_edge = () if keeps_home else edges
+    topology = replace(
+        without_emulation(described.usual_nodes()),
+        uplink=_replay_link(described.uplink_of(usual.name, "").config, trace_uplink(devices, any_edge), folder),
+        wan=_replay_link(described.wan, _trace_wan(devices, edges), folder),
+    )
+    if described.cloud_uplink is not None and clouds and (direct := trace_uplink(devices, clouds)):
+        topology = replace(topology, cloud_uplink=_replay_link(described.cloud_uplink, direct, folder), routing=described.routing_in_force)
+    if len(devices) == len(edges) == 1:
+        return topology
+    device_groups = {
+        _name_node(device.name): DeviceGroup(
+            time_factor=_limit_factor(
+                device.find_slowdown("device") / usual.find_slowdown("device") * described.group("device", device.name).time_factor
+            ),
+            cores=max(request.speeds["device"].cores.number for request in device.requests if "device" in request.speeds),
+            uplink=_replay_link(described.uplink_of(device.name, "").config, trace_uplink([device], any_edge), folder),
+            edges=tuple(map(_name_node, used[device.name])),
+        )
+        for device in devices
+    }
+    edge_groups = {_name_node(edge): _replay_edge(edge, described, devices, usual, folder) for edge in edges}
+    return replace(topology, devices=device_groups, edges=edge_groups, routing=described.routing_in_force)
+
+
+def _list_edges(device: Timeline, clouds: Collection[str]) -> list[str]:
+    """The edges that a device has reached, the most used first."""
+    counts = Counter(route.name for request in device.requests if "edge" in request.speeds for route in _list_routes(request))
+    return [name for name, _ in counts.most_common() if name not in clouds]
+
+
+def _replay_edge(name: str, described: Topology, devices: Sequence[Timeline], usual: Timeline, folder: Path) -> EdgeGroup:
+    """A device reports the speed of its home edge, and that of the others relative to it."""
+    seen = [
+        (request.speeds["edge"], route.edge)
+        for device in devices
+        for request in device.requests
+        for route in _list_routes(request)
+        if route.name == name and "edge" in request.speeds
+    ]
+    uplink = None
+    own = trace_uplink(devices, [name])
+    shared = trace_uplink(devices)
+    if described.routing_in_force != "home" and own and shared and own.differs_from(shared):
+        uplink = _replay_link(described.uplink_of(usual.name, name).config, own, folder)
+    return EdgeGroup(
+        time_factor=_limit_factor(median(home.speed.slowdown * view.time_factor for home, view in seen) / usual.find_slowdown("edge")),
+        cores=min(median_low(view.cores or home.num_cores for home, view in seen), 1024),
+        uplink=uplink,
+        wan=_replay_link(described.wan_of(name).config, _trace_wan(devices, [name]), folder),
+    )
+
+
+def _limit_factor(factor: float) -> float:
+    return round(float(np.clip(factor, 1e-3, 1e3)), 3)
+
+
+def _name_node(machine: str) -> str:
+    """A machine's name in the scenario, which allows fewer names than a site does."""
+    if NODE_NAME.fullmatch(machine) and machine != "cloud":
+        return machine
+    return f"n-{re.sub('[^a-z0-9]', '-', machine.lower())[:22]}-{hashlib.sha256(machine.encode()).hexdigest()[:6]}"
+
+
+def keep_world(world: Pair, folder: Path) -> Pair:
+    """Write scenario.toml, its traces and profile.json into a folder, which may then be moved.  Returns that world.  Raises OSError."""
+    kept = RunFolder(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    save_profile(world.profile, kept.profile)
+    text = msgspec.json.encode(replace(world.scenario, profile=kept.profile.name))
+    for path in {*named_files(world.scenario.topology), *named_files(world.scenario.workload)}:
+        shutil.copy(path, folder)
+        text = text.replace(msgspec.json.encode(path), msgspec.json.encode(Path(path).name))
+    kept.save_scenario(msgspec.json.decode(text, type=Scenario))
+    return Pair(kept.load_scenario(), world.profile)

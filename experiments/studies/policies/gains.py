@@ -1,0 +1,42 @@
+"""The first lines of a site's report: what its policy gains over doing without drlctl, and how far the simulator was off."""
+
+from __future__ import annotations
+
+from drlctl.experiments.results.difference import TOO_FEW
+from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
+
+RIVALS = {"the device alone": ("device-only",), "always offloading": ("edge-only", "cloud-only")}
+"""Of several policies, the cheapest one counts."""
+
+
+def describe_gains(summary: Summary) -> list[str]:
+    """A line for each rival of the summary's reference, and for a live run one about the simulator."""
+    own = summary.policies.get(str(summary.reference))
+    where = "live" if summary.system == "live" else "SIMULATED"
+    lines = []
+    for title, names in RIVALS.items():
+        rival = next((policy for name, policy in summary.policies.items() if name in names), None)
+        gain = "no result, because the privacy limit forbids it or its episodes failed"
+        if own is not None and rival is not None:
+            gain = f"{summary.reference} {_describe_saving(rival)}; {_describe_service(own)}, against {_describe_service(rival)}"
+        lines.append(f"{where}, over {title}: {gain}")
+    gap = summary.sim_to_live
+    if gap is not None and summary.reference in (errors := gap.cost_pct_error_by_policy):
+        lines.append(
+            f"the simulator was off by {errors[str(summary.reference)]:+.1f}% in the cost of {summary.reference}, and by"
+            f" {min(errors.values()):+.1f}% to {max(errors.values()):+.1f}% for all policies"
+        )
+    return lines
+
+
+def _describe_saving(rival: PolicySummary) -> str:
+    difference = rival.difference
+    if difference is None or (saving := difference.saving) is None:
+        return "has no relative saving"
+    interval = TOO_FEW if difference.interval == TOO_FEW else f"95 % interval {saving.low:.1%} to {saving.high:.1%}"
+    verdict = {"dearer": "", "unclear": ", which is no clear gain", "cheaper": ", which is a LOSS"}[difference.verdict]
+    return f"saves {saving.mean:.1%} of the cost ({interval}){verdict}"
+
+
+def _describe_service(policy: PolicySummary) -> str:
+    return f"{1 - policy.miss_fraction:.1%} in time and a median of {policy.latency_p50_s * 1e3:.1f} ms"

@@ -1,0 +1,157 @@
+"""Tests of the scenario and the profile that are made of recorded requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.agents.learned.hardware import hardware_of
+from drlctl.envs.cost.ranges import shortest_gap_s
+from drlctl.envs.cost.speeds import TierSpeed
+from drlctl.envs.make import make_sim
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import load_scenario
+from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.envs.simulation.variation import with_edge_load
+from drlctl.envs.workload import draw_requests
+from drlctl.runtime.artifacts.manifest import PictureInput
+from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
+from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.topology import LinkConfig
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
+from drlctl.serving.controller.recorder import Recorded
+from drlctl.serving.generalist import within_profile
+from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology
+from drlctl.workflows.profiles.site_profile import fit_to_requests
+from tests.envs.profiles import make_observation
+from tests.runtime.protocol_helpers import tiny_manifest
+
+MANIFEST = replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))
+"""It takes 31 ms on the host that built it."""
+REFERENCE = manifest_profile(MANIFEST)
+STEADY_S = np.arange(200) / 5
+
+
+def requests_at(times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: bool = True, **seen: object) -> list[Recorded]:
+    """Of a device with one server that has four cores."""
+    speeds: dict[Tier, TierSpeed] = {"device": TierSpeed(Speed((("fp32", slowdown),), decoding=5.0))}
+    if has_edge:
+        speeds["edge"] = TierSpeed(Speed((("fp32", 0.5),), speedup=2.0), num_cores=4)
+    observation = make_observation(edge__reachable=has_edge, cloud__reachable=False, **seen)
+    one = Recorded(
+        at_s=0.0,
+        device=f"{slowdown:g} times slower",
+        observation=replace(observation, model=MANIFEST.model, version=MANIFEST.version),
+        speeds=speeds,
+        reason="policy",
+        digest="",
+        ended=ended_of(1, Outcome(request_id=1, status="ok", latency_s=0.004, deadline_s=0.5)),
+        cost=0.0,
+    )
+    return [replace(one, at_s=float(at_s)) for at_s in times_s]
+
+
+def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] = ()) -> Pair:
+    """The world of some devices, of which the first is the usual one."""
+    described = within_profile(load_scenario("local", settings=settings), REFERENCE)
+    devices = [Timeline(requests) for requests in recorded]
+    topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
+    scenario = replace(described, topology=topology, workload=replay_arrivals(described.workload, devices, folder))
+    return Pair(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
+
+
+def find_outage_share(link: LinkConfig | None) -> float:
+    assert link is not None
+    return float(np.mean([draw_trace(link.rate, seed, "uplink", "up") == FLOOR_BYTES_PER_S for seed in range(20)]))
+
+
+def draw_gaps_s(world: Pair, device: int = 0) -> np.ndarray:
+    return np.diff(draw_requests(world.scenario.workload, 1, 1, device).arrival_s)
+
+
+def test_the_world_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path: Path) -> None:
+    world = measure(tmp_path, requests_at(STEADY_S, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04))
+    link = hardware_of(*world).links["uplink"]
+    assert (link.rate_bytes_per_s, link.delay_s, link.emulated) == (pytest.approx(2e5), 0.04, False)
+    assert draw_gaps_s(world) == pytest.approx(0.2)
+    assert world.scenario.workload.deadline_s == 0.5
+
+
+def test_bursts_stay_and_are_no_drift_and_a_night_is_shortened(tmp_path: Path) -> None:
+    world = measure(tmp_path, requests_at([*np.arange(100) / 50, *np.arange(100) + 36_000]))
+    assert set(draw_gaps_s(world).round(3)) == {0.02, 1.0, 10.0}
+    assert shortest_gap_s(world.scenario) <= 0.02
+
+
+def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> None:
+    """The reports of 10 s arrive at once, and the device's clock begins anew at 30 s."""
+    requests = [
+        replace(one, at_s=20.0 if 10 < one.at_s < 20 else one.at_s, observation=replace(one.observation, at_s=one.at_s % 30))
+        for one in requests_at(STEADY_S)
+    ]
+    assert draw_gaps_s(measure(tmp_path, requests)) == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize("are_reports_lost", [False, True])
+def test_an_outage_is_in_the_trace(tmp_path: Path, are_reports_lost: bool) -> None:
+    during = [] if are_reports_lost else requests_at(STEADY_S[100:150], has_edge=False)
+    after = [replace(one, cut_off_s=10.0) for one in requests_at(STEADY_S[150:])]
+    world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + after)
+    assert find_outage_share(world.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
+    assert draw_gaps_s(world) == pytest.approx(0.2)
+
+
+def test_each_device_has_its_own_speed_link_and_arrivals(tmp_path: Path) -> None:
+    world = measure(tmp_path, requests_at(STEADY_S, 4.0), requests_at(STEADY_S * 3, 8.0, uplink__delay_s=0.1))
+    groups = world.scenario.topology.devices.values()
+    assert [(group.time_factor, group.uplink and group.uplink.delay_s) for group in groups] == [(1.0, 0.01), (2.0, 0.1)]
+    assert [draw_gaps_s(world, device).mean() for device in (0, 1)] == pytest.approx([0.2, 0.6])
+
+
+def test_each_edge_has_its_own_speed_and_outages_and_the_cloud_is_no_edge(tmp_path: Path) -> None:
+    requests = []
+    for one in requests_at(STEADY_S):
+        seen = one.observation
+        near = RouteView(name="near", edge=seen.nodes[1], cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1])
+        far = replace(near, name="far", edge=replace(near.edge, time_factor=3.0, cores=2, reachable=one.at_s < 20))
+        requests.append(replace(one, observation=replace(seen, route="near", routes=(near, far, replace(near, name="big")))))
+    topology = measure(tmp_path, requests, settings=("topology.cloud_uplink.emulated=false",)).scenario.topology
+    assert {name: (edge.time_factor, edge.cores) for name, edge in topology.edges.items()} == {"near": (1.0, 4), "far": (3.0, 2)}
+    assert topology.edges["near"].uplink is None
+    assert find_outage_share(topology.edges["far"].uplink) == pytest.approx(0.5, abs=0.02)
+    assert find_outage_share(topology.cloud_uplink) == find_outage_share(topology.uplink) == 0
+
+
+def test_absurd_reports_still_give_a_world(tmp_path: Path) -> None:
+    absurd = requests_at([0.0] * 50, 1e5, uplink__rate_bytes_per_s=1e300, uplink__delay_s=1e300)
+    assert measure(tmp_path, requests_at(STEADY_S), absurd).scenario.topology.num_devices == 2
+
+
+@pytest.mark.slow
+def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cloud(tmp_path: Path) -> None:
+    requests = requests_at(STEADY_S[:50], 2.0) + requests_at(STEADY_S[50:80], 2.0, has_edge=False)
+    world = measure(tmp_path, requests)
+    sim = VectorSim(*world, 1, pool_size=1)
+    sim.reset(range(1))
+    seen = (sim.step(np.zeros(1, np.int64)).raw for _ in range(70))
+    assert {(raw.edge_reachable[0], raw.cloud_reachable[0]) for raw in seen} == {(1, 0), (0, 0)}
+
+    keep_world(world, tmp_path / "run")
+    env = make_sim((tmp_path / "run").rename(tmp_path / "moved") / "scenario.toml")
+    env.reset(seed=0)
+    views = [env.step(0)[4]["observation"].nodes for _ in range(70)]
+    assert {(edge.reachable, cloud.reachable) for _, edge, cloud in views} == {(True, False), (False, False)}
+
+
+@pytest.mark.slow
+def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -> None:
+    scenario, profile = measure(tmp_path, requests_at(STEADY_S, tensor_bytes=1000))
+    sim = VectorSim(replace(scenario, background=with_edge_load(scenario, profile, 0.6)), profile, 8, pool_size=1)
+    sim.reset(range(8))
+    seen = [sim.step(np.zeros(8, np.int64)).raw.neighbours_load for _ in range(100)]
+    assert np.mean(seen[10:]) == pytest.approx(0.6, rel=0.1)
