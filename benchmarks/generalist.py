@@ -48,7 +48,8 @@ def main() -> None:
         scenario, profile = measured_world(given.table, model, given.traces, name)
         held_out = HeldOut(with_queue_factors(scenario, profile), profile, None, NUM_EPISODES)
         tuned = held_out.cost_model
-        own, *rules = map(held_out.costs_of, (make_generalist(tuned), Greedy(tuned), QueuePrice(untuned(tuned)), QueuePrice(tuned)))
+        own = held_out.costs_of(make_generalist(tuned))
+        rules = list(map(held_out.costs_of, (Greedy(tuned), QueuePrice(untuned(tuned)), QueuePrice(tuned))))
         row = [-saving for costs in rules if (saving := saving_interval(list(own[:, None]), list(costs[:, None]))) is not None]
         cells = [f"{100 * each.mean:+z.1f} [{100 * each.low:z.1f}, {100 * each.high:z.1f}]" for each in row]
         print(f"| {profile.model} | `{name}` | {own.mean():.3f} | {' | '.join(cells)} |", flush=True)

@@ -144,6 +144,10 @@ def _sum_times_s(cost_model: CostModel) -> list[float]:
 class ChooserProcess:
     """A Chooser in a child process, which has one question at a time.  The process ends with this object, or with this process."""
 
+    _is_busy: bool
+    """Whether the child has yet to answer the message of `_asked_at_s`."""
+    _asked_at_s: float
+
     def __init__(self, target: str, decisions: CostModel, catalogue: CostModel, budget_s: float) -> None:
         """Wait until the chooser is ready.  `budget_s`: the longest wait for a decision.  Raises InvalidInput if it does not start."""
         self._arguments = (target, decisions, catalogue)
@@ -219,7 +223,7 @@ def _serve(connection: Connection) -> None:
     chooser = None
     while True:
         message = connection.recv()
-        answer = None
+        answer: object = None
         try:
             if chooser is None:
                 chooser = Chooser(*message)

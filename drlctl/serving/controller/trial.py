@@ -100,7 +100,7 @@ class Trial:
         """
         voters = self.state.voters.setdefault(device, {})
         if model not in voters:
-            voters[model] = voters.pop(NO_MODEL, None) or Voter(measured_at_s=self.state.now_s)
+            voters[model] = voters.pop(NO_MODEL, Voter(measured_at_s=self.state.now_s))
         voter = voters[model]
         voter.num_reported += 1
         if turn is None or turn > self.state.turn:
