@@ -12,6 +12,7 @@ from importlib.metadata import entry_points
 from typing import Any
 
 from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
+from drlctl.agents.heuristics.tuned import TUNED_NAMES, parse_tuned
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.extras import require
@@ -69,14 +70,22 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
     policies = sorted({name.partition(", ")[0] for name in names})
     if any(":" in name for name in policies):
         import_from_here()
-    own = {name: find_factory(name) for name in policies if ":" in name or name.endswith(AGENT_SUFFIX)}
+    own = {name: find_factory(name) for name in policies if ":" in name or " " in name or name.endswith(AGENT_SUFFIX)}
     return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*installed_policies(), *own)}
+
+
+def find_rule(name: str) -> HeuristicFactory | None:
+    """The factory of a rule that comes with drlctl, or of a tuned one with its constants; None for any other name."""
+    rule, _, constants = name.partition(" ")
+    if rule in TUNED_NAMES and constants:
+        return partial(parse_tuned, name)
+    return HEURISTICS.get(name)
 
 
 def find_factory(name: str) -> Callable[..., Any]:
     """The factory of a named rule, an agent, a class of the user or of an installed package.  Raises InvalidInput if there is none."""
-    if name in HEURISTICS:
-        return HEURISTICS[name]
+    if rule := find_rule(name):
+        return rule
     if name.endswith(AGENT_SUFFIX):
         require("train")
         from drlctl.agents.wrappers.agent import load_agent

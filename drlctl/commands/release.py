@@ -62,6 +62,7 @@ def command(
 
     Without a change, it lists the releases.  `drlctl rollback` goes back.
     """
+    from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
@@ -90,6 +91,12 @@ def command(
         return
     folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in change.models]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
+    choosers = assign_chooser(policy, site, folders)
+    if policy in TUNED_NAMES:
+        from drlctl.workflows.training.measured_site import tune_rule
+
+        note(f"tuning {policy} in a simulation of the site")
+        choosers = {model: tune_rule(policy, site, model) for model in choosers}
     release, order = publish(
         site,
         folders,
@@ -98,7 +105,7 @@ def command(
         remove or (),
         description=change.scenario,
         settings=change.settings,
-        choosers=assign_chooser(policy, site, folders),
+        choosers=choosers,
         tell=note,
     )
     note(f"release {release.number}: {release.label}")

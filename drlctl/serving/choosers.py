@@ -25,8 +25,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.own_policies import AGENT_SUFFIX, CheckedPolicy, find_factory
+from drlctl.agents.own_policies import AGENT_SUFFIX, CheckedPolicy, find_factory, find_rule
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds
@@ -111,7 +110,7 @@ class Chooser:
         scaled = tuple(replace(node, time_factor=node.time_factor * factor) for node, factor in nodes)
         self._open.add(observation.request_id)
         decision = self._policy.decide(replace(observation, nodes=scaled))
-        if len(observation.routes) <= 1:  # else it may name another route, or the direct one shows the cloud as its edge
+        if not observation.routes:  # else it may name another route, or the direct one shows the cloud as its edge
             for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
                 if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
                     raise InvalidDecision(f"{decision.label()} needs the {tier}, which the device does not reach")
@@ -122,7 +121,7 @@ class Chooser:
         if speeds == self._speeds:
             return
         catalogue = at_speeds(self._catalogue, speeds)
-        is_stateless = self._target in HEURISTICS and hasattr(self._policy.inner, "choose")
+        is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
             self._make(at_speeds(self._decisions, speeds), catalogue)
         self._speeds = speeds

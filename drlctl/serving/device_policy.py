@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
@@ -133,7 +133,7 @@ class PolicyLoader:
         if not policy.chooser:
             return RunningPolicy(policy, max_drift)
         decisions = self._keep_allowed(policy.cost_model, manifest)
-        if policy.chooser in HEURISTICS:
+        if find_rule(policy.chooser):
             return RunningPolicy(policy, max_drift, Chooser(policy.chooser, decisions, catalogue))
         target = find_allowed(policy.chooser, self._config.allowed_policies)
         return RunningPolicy(policy, max_drift, ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s))

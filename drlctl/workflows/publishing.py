@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import asdict, replace
 
-from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.own_policies import find_factory
+from drlctl.agents.heuristics.tuned import TUNED_NAMES
+from drlctl.agents.own_policies import find_factory, find_rule
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
@@ -99,14 +99,14 @@ def publish(
 def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
     """The `choosers` of `publish` for the value of --policy: for these models, or else for all of the site.
 
-    It runs no file of the user.  Raises InvalidInput for an unknown name or a missing file.
+    A tuned rule still lacks its constants.  It runs no file of the user.  Raises InvalidInput for an unknown name or a missing file.
     """
     if not target:
         return {}
     chooser = name_chooser(target)
     if chooser == "generalist":
         chooser = ""
-    elif chooser == target and ":" not in target:
+    elif chooser == target and ":" not in target and target not in TUNED_NAMES:
         find_factory(target)
     models = [load_manifest(model_dir).model for model_dir in model_dirs]
     return dict.fromkeys(models or parse_description(read_description(site)).models, chooser)
@@ -266,7 +266,7 @@ def _choose_policies(
 
 def _check_rule(policy: ModelPolicy) -> None:
     """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
-    if policy.chooser not in HEURISTICS:
+    if find_rule(policy.chooser) is None:
         return
     try:
         Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)

@@ -16,8 +16,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.tuning.rules import TUNED
+from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.envs.pairing import Pair
@@ -234,3 +237,9 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
         f" other models and devices use {load:.0%} of an edge"
     )
     return lines
+
+
+def tune_rule(name: str, site: Path, model: str) -> str:
+    """Tune a rule in the world of a site's model, and return it as a chooser.  Raises as `measured_site`."""
+    scenario, profile = measured_site(site, model).pair
+    return format_tuned(TUNED[name](scenario, profile, catalogued(scenario, profile)))

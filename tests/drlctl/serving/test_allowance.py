@@ -20,15 +20,14 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.serving.device_policy import PolicyLoader, RunningPolicy
-from drlctl.serving.generalist import generalist_for
-from drlctl.serving.model_policy import ModelPolicy
+from drlctl.serving.generalist import generalist_for, make_general_policy
+from drlctl.serving.model_policy import ModelPolicy, pack_policy
 from drlctl.serving.site.description import read_description
 from drlctl.serving.site.machine import read_machine
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.site import founding
 from drlctl.workflows.site.joined_node import node_config
 from tests.runtime.protocol_helpers import (
-    CONTROLLER,
     decision,
     make_device,
     make_identity,
@@ -90,10 +89,10 @@ def test_a_shipped_scenario_allows_no_loss_for_a_users_model() -> None:
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
-def test_it_binds_a_controller_and_the_fallback(allowance: Allowance, variant: str) -> None:
-    device = start_device(allowance, controller=True, fallback=lambda _: INT8)
+def test_it_binds_an_episodes_client_and_the_fallback(allowance: Allowance, variant: str) -> None:
+    device = start_device(allowance, asks=True, fallback=lambda _: INT8)
     device.handle(submit(1, 1.0))
-    (run,) = runs(device.handle(received(Decided(request_id=1, decision=INT8), at_s=1.001, source="controller", peer=CONTROLLER)))
+    (run,) = runs(device.handle(received(Decided(request_id=1, decision=INT8), at_s=1.001)))
     assert run.variant == variant
     assert device.node.counters["loss_not_allowed"] == (2 if variant == "fp32" else 0)
 
@@ -155,3 +154,12 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
         decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
     assert node_config(tmp_path / "node", read_machine(tmp_path / "node"), read_description(tmp_path)).allowance == Allowance(0, ("int8",))
+
+
+@pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
+def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
+    wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]), "greedy")
+    policy = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance)).load("greedy", pack_policy(wide)[1], OWN, 2.0)
+    device = start_device(allowance, policy=policy, upstream=False)
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
+    assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)

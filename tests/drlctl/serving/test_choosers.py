@@ -11,6 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.heuristics.tuned import format_tuned
+from drlctl.agents.own_policies import import_policies
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.errors import InvalidInput, NotAllowed
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
@@ -21,7 +25,7 @@ from drlctl.serving import choosers
 from drlctl.serving.choosers import allow_policy, name_chooser
 from drlctl.serving.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, RunningPolicy
 from drlctl.serving.generalist import make_general_policy
-from drlctl.serving.model_policy import pack_policy
+from drlctl.serving.model_policy import open_policy, pack_policy
 from tests.drlctl.processes import until
 from tests.drlctl.serving.test_generalist import MANIFEST, speeds
 from tests.envs.profiles import make_observation
@@ -152,3 +156,17 @@ def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:
     policy = load("cloud-only")
     seen = make_observation(model=MANIFEST.model, cloud__reachable=False)
     assert policy.decide(seen).reason == "bad_decision"
+
+
+def test_a_tuned_rule_takes_its_constants_to_the_device() -> None:
+    policy = open_policy("any", pack_files())
+    catalogue = policy.bundle.manifest.cost_model
+    busy = replace(SEEN, arrival_rate_per_s=5.0)
+    prices = [QueuePrice(replace(catalogue, queue_factors=factors), "queue-price-tuned") for factors in ((1e4, 0, 0), (0, 1e4, 1e4))]
+    assert prices[0].decide(busy) != prices[1].decide(busy)
+    for rule in (*prices, Static("best-fixed", policy.cost_model.decisions[2])):
+        assert load(format_tuned(rule)).decide(busy).decision == rule.decide(busy)
+        assert format_tuned(rule) in import_policies([format_tuned(rule)]), "`evaluate --site` finds it"
+    for hostile in ("queue-price-tuned [[-1,0,0],null]", "best-fixed /tmp/own.py:Own"):
+        with pytest.raises(InvalidInput):
+            load(hostile)

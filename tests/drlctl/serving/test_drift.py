@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 
 import msgspec
 import pytest
@@ -125,7 +124,7 @@ def test_the_drift_of_a_lost_link_is_forgotten() -> None:
 
 
 def test_without_a_limit_drift_is_only_reported() -> None:
-    supervisor, world = supervised(math.inf)
+    supervisor, world = supervised(1e9)
     world.slowdowns = {"edge": 8}
     assert {each.decided_by for each in world.run(5)} == {"policy"}
     assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)

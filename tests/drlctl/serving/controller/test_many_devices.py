@@ -56,7 +56,7 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble(monkeypatch
     print_status(status_of({"controller": with_devices(OWN, supervisor, None, now_s)}), screen)
     assert len(screen.getvalue().splitlines()) < 50
     for text in ("follows 302 devices", "and 22 more with a fault", "seen by slowest", "14 behind"):
-        assert text in screen.getvalue()
+        assert text in " ".join(screen.getvalue().split())
     page = snapshot(supervisor)
     assert (page.num_devices, len(page.devices), page.num_drifting) == (302, SHOWN_DEVICES, 2)
     assert {"d270", "slowest"} <= {device.name for device in page.devices}

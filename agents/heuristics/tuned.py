@@ -1,0 +1,31 @@
+"""Tuned rules as text: a name, a space, and the constants that a simulator has found.  So a device needs no simulator to run them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.selection import Static, select
+from drlctl.agents.policy import BatchPolicy
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.scenario import FleetFactors, QueueFactors
+
+TUNED_NAMES = ("best-fixed", "queue-price-tuned")
+"""Those of agents/tuning/rules.py."""
+
+
+def format_tuned(rule: BatchPolicy) -> str:
+    """The text of a tuned rule, such as `best-fixed fp32 x2 d0-e7`."""
+    if isinstance(rule, QueuePrice):
+        factors = msgspec.json.encode((rule.cost_model.queue_factors, rule.cost_model.fleet_factors))
+        return f"{rule.name} {factors.decode()}"
+    return f"{rule.name} {rule.decisions[0].label()}"
+
+
+def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchPolicy:
+    """The rule of such a text.  Raises InvalidDecision if its decision is not allowed, and MsgspecError for invalid factors."""
+    name, _, constants = text.partition(" ")
+    if name == "best-fixed":
+        return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
+    queue, fleet = msgspec.json.decode(constants, type=tuple[QueueFactors, FleetFactors | None])
+    return QueuePrice(msgspec.structs.replace(catalogue, queue_factors=queue, fleet_factors=fleet, relieves_overload=False), name)
