@@ -14,15 +14,7 @@ from drlctl.system.status_screen import print_status
 from tests.drlctl.processes import DaemonProcess
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
 
-CONTROLLER = ControllerReport(
-    request_id=1,
-    pid=1,
-    bundle="runs/train/bundle",
-    digest="0123456789abcdef",
-    model="tiny",
-    stopping=False,
-    answers={"controller/policy": 7},
-)
+CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})
 
 
 def device_after(*decisions: Decision) -> StatusReport:
@@ -54,7 +46,7 @@ def test_the_screen_of_a_working_system_fits() -> None:
     assert [line.split() for line in lines if line.startswith("device  ") and "fp32" in line] == [
         ["device", "fp32", "1", "client", "100.0%", "1"]
     ]
-    assert "runs/train/bundle (0123456789ab)" in text
+    assert "7 by policy" in text
 
 
 def test_it_says_first_what_is_down() -> None:
@@ -101,12 +93,11 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
 
 
 def test_other_versions_of_a_model_are_problems() -> None:
-    """Of a further edge and the controller's bundle."""
+    """Of a further edge."""
     other = {"tiny": "old"}
     device = replace(make_device().status(0, 0.7), edges=(EdgeView(address="tcp://far:1", name="far", state="refused", versions=other),))
-    problems = status_of({"device": device, "controller": replace(CONTROLLER, model_version="old")}).problems
+    problems = status_of({"device": device, "controller": CONTROLLER}).problems
     own = tiny_manifest().version
     assert [problem.partition(";")[0] for problem in problems] == [
         f"device does not use the edge 'far': it has version old of tiny, expected {own}",
-        f"the controller decides for version old of tiny, but device has {own}",
     ]
