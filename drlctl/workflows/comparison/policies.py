@@ -26,7 +26,7 @@ from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.console.output import note
 from drlctl.envs.job_config import decided_tau, fixed_tau
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.running.rollout import WithTau
+from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice, WithTau
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -107,14 +107,14 @@ def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
 
 
 def with_tau_rules(
-    names: Sequence[str], deciders: Mapping[str, Policy], rules: Mapping[str, TauControl], learned: TauSpec | None = None
-) -> dict[str, Policy | WithTau]:
+    names: Sequence[str], deciders: Mapping[str, Policy | OnDevice], rules: Mapping[str, TauControl], learned: TauSpec | None = None
+) -> dict[str, EvaluatedPolicy]:
     """The policies of these names, after `policies_without_rules` has checked them.
 
     `rules`: the result of `tau_rules`.  `learned`: that of `learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
-    policies = dict[str, Policy | WithTau]()
+    policies = dict[str, EvaluatedPolicy]()
     for name in names:
         policy, _, rule = name.partition(", ")
         tau = known.get(rule or policy)
