@@ -135,7 +135,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     model: str = "digits-cnn"
     """Model that the requests use. The scenario's times hold for it; `--model` stretches them for a slower one."""
     profile: FilePath = ""
-    """Profile of the machines that the scenario is for, as `drlctl profile --address` writes it. Default: any that fits the model."""
+    """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it. Default: any that fits the model."""
     other_models: tuple[str, ...] = ()
     """Further models that the same nodes serve."""
     topology: Topology = Topology()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ModelOption, ScenarioArgument, SetOption, WideOption
+from drlctl.commands.options import JsonOption, ModelOption, ScenarioOrSiteArgument, SetOption, WideOption, measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
@@ -17,10 +17,16 @@ if TYPE_CHECKING:
 
 
 def command(
-    scenario: ScenarioArgument = "congested",
+    scenario: ScenarioOrSiteArgument = "",
+    site: Annotated[
+        bool, typer.Option("--site", help="Measure the machines and links of the site; run it on its controller's host.")
+    ] = False,
     settings: SetOption = None,
     model: ModelOption = "",
-    out: Annotated[Path | None, typer.Option(help="File of the profile [default: profiles/MODEL.json].")] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="File of the profile [default: profiles/MODEL.json]. With --site, a folder [default: profiles/MODEL.site]."),
+    ] = None,
     privacy: Annotated[
         bool, typer.Option("--privacy", help="Also measure how well an attacker reconstructs the input at every cut; takes minutes.")
     ] = False,
@@ -41,17 +47,26 @@ def command(
     calibrated on live requests.  Other scenarios can use the profile too.  The scenario gives the speeds of emulated tiers, the links,
     the codecs, and the training job, if any, to whose convergence a model is fitted.
 
+    With --site, it uses the speeds and requests that the site has recorded.  If those are too few, the devices send requests of their
+    own.  It writes profile.json, and a scenario.toml with which any host can simulate the site.
+
     With --from, nothing is measured and no hardware is needed.  The model can then be simulated but not run.
     """
+    if site:
+        if table is not None or privacy:
+            raise typer.BadParameter("--from and --privacy measure nothing on a site; run them on their own", param_hint="--site")
+        _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
+        return
     if table is not None:
         _from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
 
-    chosen = load_scenario(scenario, settings=settings)
+    chosen = load_scenario(scenario or "congested", settings=settings)
     if chosen.profile and out is None:
         raise typer.BadParameter(
-            f"{scenario} names the profile of its machines; give a file for the profile of this host", param_hint="--out"
+            f"{scenario} names the profile of its machines; measure them again with --site, or give a file for a profile of this host",
+            param_hint="--out",
         )
     _on_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
 
@@ -98,13 +113,29 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
     )
 
 
+def _profile_site(site: str, model: str, settings: list[str] | None, out: Path | None, *, wide: bool, as_json: bool) -> None:
+    """Write and print the profile of a site, and write its scenario."""
+    from drlctl.workflows.profiles.recorded_world import keep_world
+
+    found = measure_site(site, model, settings)
+    profile = found.pair.profile
+    folder = out or Path("profiles") / f"{profile.model}.site"
+    keep_world(found.pair, folder)
+    note(*found.notices, f"profile and scenario: {folder}")
+    if as_json:
+        print_json({"profile": profile, "folder": str(folder)})
+        return
+    _print_variants(profile, wide)
+    print_text("`drlctl evaluate --site` tells how far the simulator is off")
+
+
 def _print_variants(profile: Profile, wide: bool) -> None:
+    tiers = [tier for tier in profile.machines if tier != "cloud" or profile.has_cloud]
     rows = []
     for name, variant in profile.variants.items():
-        times = [f"{1e3 * variant.whole_s(tier):.1f}" for tier in variant.stage_s]
+        times = [f"{1e3 * variant.whole_s(tier):.1f}" for tier in tiers]
         rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", f"{variant.size_bytes / 1e6:.2f}"))
-    header = ("variant", "device ms", "edge ms", "cloud ms", "accuracy", "MB on disk")
-    print_table(header, rows, wide=wide)
+    print_table(("variant", *(f"{tier} ms" for tier in tiers), "accuracy", "MB on disk"), rows, wide=wide)
 
 
 def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:

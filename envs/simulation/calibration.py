@@ -25,8 +25,9 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.steal import LONG_S, StealMeter, is_disturbed
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, limit_slowdown
-from drlctl.runtime.profiling.profile import Overheads, Profile
+from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 NUM_REQUESTS = 72
 FEWEST_SAMPLES = 6
@@ -145,17 +146,17 @@ def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple
     steal = meter.fraction()
     light_load = calibration_scenario(scenario, profile)
     requests = [(seen, ended_of(seen.request_id, measured[seen.request_id])) for seen in observations]
-    profile = correct_speeds(profile, light_load, requests)
+    profile = fit_speeds_and_links(profile, light_load, requests)
     without_overheads = msgspec.structs.replace(profile, overheads=Overheads())
     calibrated = msgspec.structs.replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
     return calibrated, msgspec.structs.replace(residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
 
 
-def correct_speeds(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
-    """The profile with the speeds that these requests have met.  Emulated tiers stay as they are, and so do fixed times.
+def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
+    """The profile with the speeds and median links that these requests have met.  Emulated tiers keep their speeds.
 
     A node reports only notable changes, and measures in a loop, where the weights stay in the processor's cache.
-    A variant with few requests gets the correction of all requests of its tier.
+    A variant with few requests gets the correction of all requests of its tier.  A profile that names no speeds stays as it is.
     """
     if profile.speeds is None:
         return profile
@@ -178,7 +179,16 @@ def correct_speeds(profile: Profile, scenario: Scenario, requests: Sequence[tupl
         limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[:MAX_MEASURED_VARIANTS]
         corrected = msgspec.structs.replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
-    return profile_at_speeds(profile, speeds)
+    return _fit_links(profile_at_speeds(profile, speeds), [observation for observation, _ in requests])
+
+
+def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile:
+    links = {}
+    for index, name in enumerate(("uplink", "wan")):
+        if views := [seen.links[index] for seen in observations if seen.nodes[index + 1].reachable]:
+            rate = max(statistics.median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S)
+            links[name] = LinkProfile(rate_bytes_per_s=rate, delay_s=statistics.median(view.delay_s for view in views))
+    return msgspec.structs.replace(profile, **links)
 
 
 def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:

@@ -4,6 +4,7 @@ keys/           the controller's keyring
 members.json    machines and tokens
 releases/       signed releases, and the state of the rollout
 files/          model files and bundles, by their hashes
+models/         the folder of each released model, with its examples
 measured/       speeds, links and load, as the nodes have reported them
 node/           the node beside the controller, as the folder of any other machine
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/

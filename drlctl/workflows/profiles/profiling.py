@@ -17,10 +17,10 @@ from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.keep_awake import kept_awake
-from drlctl.runtime.messages import TIERS
+from drlctl.runtime.messages import TIERS, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.profiling.profile import LinkProfile, Profile, save_profile
+from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.progress import Progress
@@ -93,10 +93,16 @@ def profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -
 
 def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
     model_dir = ensure_model(scenario.model)
+    # The nodes have started one after the other, so nothing has disturbed their measurements yet.
+    reports = {}
+    with Context() as context:
+        for tier in TIERS:
+            with Session(context, nodes.addresses[tier]) as session:
+                reports[tier] = session.status()
     progress("testing codecs on the model's examples", 0.0)
     reference = reference_profile(model_dir, scenario.techniques.codecs + scenario.techniques.picture_codecs, is_for_experiments=True)
     progress("leakage at each cut, batches and caches", 0.5)
-    measured = _apply_reports(complete_reference(reference, model_dir, scenario.topology.device.filter), scenario, nodes)
+    measured = _apply_reports(complete_reference(reference, model_dir, scenario.topology.device.filter), scenario, reports)
     progress("calibrating the simulator on real requests", 0.7)
     manifest = load_manifest(model_dir)
     examples = load_sample(model_dir, "test")
@@ -109,14 +115,9 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
     return replace(profile, job=job, host_steal=residuals.host_steal, speeds=None), residuals
 
 
-def _apply_reports(reference: Profile, scenario: Scenario, nodes: RunningNodes) -> Profile:
-    """The reference with the speeds, links, memory and execution providers that the nodes report."""
+def _apply_reports(reference: Profile, scenario: Scenario, reports: dict[Tier, StatusReport]) -> Profile:
+    """The reference with the speeds, memory and execution providers that the nodes report."""
     topology = scenario.topology
-    reports = {}
-    with Context() as context:
-        for tier in TIERS:
-            with Session(context, nodes.addresses[tier]) as session:
-                reports[tier] = session.status()
     telemetry = [report.telemetry[0] for report in reports.values()]
     profile = profile_at_speeds(reference, reported_speeds(telemetry, reference.model_version))
     machines = {}
@@ -129,7 +130,6 @@ def _apply_reports(reference: Profile, scenario: Scenario, nodes: RunningNodes) 
         name: replace(info, providers={tier: report.providers.get(f"{profile.model}/{name}", ()) for tier, report in reports.items()})
         for name, info in profile.variants.items()
     }
-    views = dict(zip(("uplink", "wan"), reports["device"].links, strict=False))
     return replace(
         profile,
         scenario=scenario.name,
@@ -137,6 +137,5 @@ def _apply_reports(reference: Profile, scenario: Scenario, nodes: RunningNodes) 
         machines=machines,
         variants=variants,
         memory_bytes={node.tier: node.memory_bytes for node in telemetry},
-        real_links=tuple(name for name in views if not getattr(topology, name).emulated),
-        **{name: LinkProfile(rate_bytes_per_s=view.rate_bytes_per_s, delay_s=view.delay_s) for name, view in views.items()},
+        real_links=tuple(name for name in ("uplink", "wan") if not getattr(topology, name).emulated),
     )

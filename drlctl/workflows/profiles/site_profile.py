@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.speeds import profile_at_speeds
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, correct_speeds
+from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.profiling.profile import LinkProfile, Profile
+from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 from drlctl.serving.controller.recorder import Recorded
 from drlctl.serving.generalist import within_profile
@@ -35,9 +35,9 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
             speeds[tier] = sorted((request.speeds[tier] for request in reached), key=lambda one: one.speed.slowdown)[len(reached) // 2]
             memory_bytes[tier] = max(0, median_low(request.memory_bytes.get(tier, 0) for request in reached))
     profile = profile_at_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
-    profile = correct_speeds(profile, within_profile(description, profile), [(one.observation, one.ended) for one in requests])
+    profile = fit_speeds_and_links(profile, within_profile(description, profile), [(one.observation, one.ended) for one in requests])
     return replace(
-        _fit_links_and_overheads(profile, description, requests),
+        _fit_overheads(profile, description, requests),
         scenario=description.name,
         machines={tier: replace(profile.machines[tier], emulated=description.topology.tier(tier).emulated) for tier in TIERS},
         memory_bytes=memory_bytes,
@@ -60,19 +60,15 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
     return replace(profile, files=replace(files, num_bytes=num_bytes))
 
 
-def _fit_links_and_overheads(profile: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
     """The overhead of a link is the time of a transfer that its rate and delay do not explain, for a request that had it to itself.
 
     The usual overhead stays with too few requests, and on an emulated link, to which the simulators add the described jitter themselves.
     """
     answered = [request for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
     unexplained_s = {"base_s": [request.ended.latency_s - sum(request.ended.parts_s) for request in answered]}
-    links = {}
     real_links = []
     for index, name in enumerate(("uplink", "wan")):
-        if views := [request.observation.links[index] for request in requests if request.observation.nodes[index + 1].reachable]:
-            rate = max(median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S)
-            links[name] = LinkProfile(rate_bytes_per_s=rate, delay_s=median(view.delay_s for view in views))
         if getattr(description.topology, name).emulated:
             continue
         real_links.append(name)
@@ -82,4 +78,4 @@ def _fit_links_and_overheads(profile: Profile, description: Scenario, requests: 
                 sending_s = (request.ended.link_bytes[index] + profile.result_bytes) / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
                 unexplained_s.setdefault(f"{name}_s", []).append(request.ended.transfer_s[index] - sending_s - 2 * view.delay_s)
     fitted_s = {name: max(0.0, median(times_s)) for name, times_s in unexplained_s.items() if len(times_s) >= FEWEST_SAMPLES}
-    return replace(profile, overheads=replace(profile.overheads, **fitted_s), real_links=tuple(real_links), **links)
+    return replace(profile, overheads=replace(profile.overheads, **fitted_s), real_links=tuple(real_links))

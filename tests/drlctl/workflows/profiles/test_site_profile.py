@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -11,11 +12,13 @@ from msgspec.structs import replace
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
-from drlctl.runtime.artifacts.manifest import PictureInput
+from drlctl.runtime.artifacts.losses import Evidence
+from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
+from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile
+from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile, reference_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.serving.controller.recorder import Recorded
 from drlctl.serving.generalist import measure_reference, within_profile
@@ -86,9 +89,7 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
     folder = ReleaseFolder(tmp_path)
     description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])
     model_dir = folder.model_dir(folder.add_model(digits_model))
-    profile = fit_to_requests(
-        complete_reference(measure_reference(model_dir, description), model_dir, None), description, [record_on_edge()]
-    )
+    profile = fit_to_requests(complete_reference(measure_reference(model_dir, description), model_dir), description, [record_on_edge()])
     assert list(profile.variants) == ["fp32", "int8"]
     for info in profile.variants.values():
         assert info.batch_fixed_fraction is not None
@@ -100,3 +101,13 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
     assert min(profile.lookup_s, profile.thumbnail_s, profile.edge_lookup_s_per_byte) > 0
     decisions = build_cost_model(profile, within_profile(description, profile)).decisions
     assert {decision.codec for decision in decisions} == {"identity", "int8", "jpeg20"}
+
+
+def test_a_codec_loses_the_answers_that_the_evidence_says(digits_model: Path, tmp_path: Path) -> None:
+    model_dir = shutil.copytree(digits_model, tmp_path / "model")
+    evidence = Evidence(
+        techniques=("jpeg75",), num_examples=98, num_changed=24, bound=1, worst_class="", lack="", saved_time=0, saved_traffic=0
+    )
+    write_manifest(replace(load_manifest(model_dir), lossy_choices={"jpeg75": evidence}), model_dir)
+    info = reference_profile(model_dir, ["jpeg75"]).variants["fp32"]
+    assert info.codecs["jpeg75"].correct["test"][0][-1].count("1") == pytest.approx(0.75 * info.correct["test"][-1].count("1"), abs=1)
