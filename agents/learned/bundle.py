@@ -134,6 +134,22 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
         return Bundle(manifest=msgspec.structs.replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
 
+    def take_tau_network(self, other: Bundle) -> Bundle:
+        """This bundle's network for requests with the other's network for tau.  Requests are decided as before."""
+        assert other.manifest.tau_network is not None, "the other bundle must decide tau"
+        cost_model = msgspec.structs.replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
+        shape = msgspec.structs.replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
+        arrays = self.arrays | {name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)}
+        arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, shape.state_size - self.manifest.network.state_size)])
+        manifest = msgspec.structs.replace(
+            self.manifest,
+            cost_model=cost_model,
+            feature_schema=schema_of(cost_model),
+            network=shape,
+            tau_network=other.manifest.tau_network,
+        )
+        return Bundle(manifest=manifest, arrays=arrays)
+
     def network(self) -> ScoringNetwork:
         """A new network with these weights.  Each thread needs its own."""
         return ScoringNetwork(self.manifest.network, self.arrays)
@@ -170,8 +186,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_decides(self, cost_model: CostModel) -> None:
         """Raise InvalidBundle if the bundle cannot decide in the scenario of this cost model."""
-        self.check_taus(cost_model.job)
-        self.check_features(cost_model)
+        if cost_model.job is not None:  # a bundle that decides tau also serves while no job runs
+            self.check_taus(cost_model.job)
         self.check_exits(cost_model.exit_ends)
 
     def check_exits(self, exit_ends: tuple[int, ...]) -> None:
@@ -189,16 +205,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidBundle(
                 f"the bundle was trained for catalogue {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
                 "because the model, topology or objective differs; train a bundle for this scenario"
-            )
-
-    def check_features(self, cost_model: CostModel) -> None:
-        """Raise InvalidBundle unless the bundle's network was trained on the features that this cost model has."""
-        trained = self.manifest.features
-        given = schema_of(cost_model)
-        if trained != given:
-            raise InvalidBundle(
-                f"the bundle was trained on features {trained}, got {given}: only one of the two scenarios"
-                " runs a training job; train a bundle for this scenario"
             )
 
     def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:

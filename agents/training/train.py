@@ -93,6 +93,7 @@ def train(
     resume: bool = False,
     tensorboard: bool = False,
     start: Weights | None = None,
+    learns_requests: bool = True,
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
@@ -110,6 +111,7 @@ def train(
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The steps train the
     policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
     (agents/training/tau_ppo.py), on TAU_STEPS_FACTOR times as many steps.
+    Without `learns_requests`, the queue price decides the requests.
 
     Raises InvalidProfile when the profile
     does not match the scenario, InvalidInput when a run is resumed with other arguments or from a damaged checkpoint, InvalidBundle when
@@ -154,16 +156,16 @@ def train(
     eval_callback = EvalCallback(
         held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
     )
-    request = RunRequest(scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings)
-    if resume and folder.can_resume(CHECKPOINT_NAME):
-        folder.check_same(request)
-    else:
-        folder.begin(request)
+    _open_folder(
+        folder, RunRequest(scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings), resume=resume
+    )
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
-    if not (resume and folder.can_resume(TAUS_NAME)):
+    if learns_requests and not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
     if job is not None:
-        best = eval_callback.best or eval_callback.load()
+        best = Bundle(manifest=manifest, arrays=scorer_of(agent).arrays()).as_rule()
+        if learns_requests:
+            best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
         eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, timesteps))
         num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
@@ -178,6 +180,13 @@ def train(
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
     )
+
+
+def _open_folder(folder: TrainingFolder, request: RunRequest, *, resume: bool) -> None:
+    if resume and folder.can_resume(CHECKPOINT_NAME):
+        folder.check_same(request)
+    else:
+        folder.begin(request)
 
 
 def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: TrainingFolder | None, logger: Logger) -> None:

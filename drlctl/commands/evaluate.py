@@ -24,7 +24,9 @@ from drlctl.console.completion import complete_bundle, complete_policy, complete
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
+    from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.policies.summary import Summary
+    from drlctl.workflows.comparison.on_site import SiteComparison
 
 NUM_EPISODES = 200
 LIVE_KEYS = ("evaluation.", "objective.", "workload.deadline_s", "workload.rate_per_s", "workload.burst_rate_per_s")
@@ -133,6 +135,7 @@ def command(
             run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
             folder, summary = run(plan, episodes or world.episodes_like(NUM_EPISODES), out, name, ray, progress)
         show_run(folder, wide=wide, as_json=as_json)
+        _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
     chosen = [with_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
@@ -189,6 +192,17 @@ def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool
     if shared is not None:
         write_tables(report, shared)
     show(summaries, report, wide=wide, as_json=as_json)
+
+
+def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, wide: bool, as_json: bool) -> None:
+    """If the site's policy decides tau, compare that with the rules for tau."""
+    from drlctl.workflows.site.tau import compare_taus
+
+    with ProgressLine() as progress:
+        folder = compare_taus(plan, num_episodes, run, ray, progress)
+    if folder is not None:
+        note("beside the site's last training job, the policy's taus against the rules for tau:")
+        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
 
 
 def _find_scenario(bundles: list[Path]) -> str:

@@ -52,6 +52,8 @@ AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
 """Options that a finished run takes too."""
 ON_MACHINES = frozenset({"site", "client"})
 """Options that choose the devices of a site."""
+NOT_ON_A_SITE = ("topology", "fit.name", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.alpha", "fit.data.source")
+"""Keys that a site's machines settle.  The description of `drlctl up` may have them, for the job that it starts itself."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
 """Keys that differ between the jobs of `drlctl study fit`."""
 
@@ -63,6 +65,8 @@ def as_settings(
     values = {"data.num_clients": clients, "architecture": architecture or None, "rounds": rounds, "data.source": data or None}
     if seed is not None:
         values |= {"seed": seed, "data.seed": seed, "local.seed": MINIBATCH_SEEDS * seed}
+    if tau:
+        values["local.epochs"] = 0
     if tau.isdecimal() and int(tau) > 0:
         values |= {"tau.rule": "fixed", "tau.tau": int(tau), "tau.max_tau": max(100, int(tau))}
     elif tau == "adaptive":
@@ -81,6 +85,7 @@ def model_settings(
         "head_only": head,
         "data.classes": list(classes),
         "local.epochs": epochs,
+        "tau.rule": "fixed" if epochs else None,
         "frozen_layers": freeze,
         "local.learning_rate": learning_rate,
     }
@@ -105,14 +110,19 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """
     from msgspec.structs import replace
 
-    from drlctl.serving.site.description import read_site_scenario
+    from drlctl.serving.site.description import read_fit_settings, read_site_scenario
+    from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 
-    settled = keys_below(settings, ("topology", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.source"))
-    refuse_beside("--set", "the machines of a site have their own places and data", settled)
-    first = [f"fit.model={read_site_scenario(site).model}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *model_defaults(settings)]
-    scenario = load_job_scenario("local", [*first, *settings, "fit.data.partition=own"])
-    named = replace(scenario.fit.data, source=data or scenario.fit.model)  # as a setting, it would become a path if this host has one
-    return replace(scenario, fit=replace(scenario.fit, data=named))
+    refuse_beside("--set", "the machines of a site have their own places and data", keys_below(settings, NOT_ON_A_SITE))
+    described = read_site_scenario(site)
+    kept = read_fit_settings(site)
+    if keys_below(kept, ["fit.data.source"]):
+        data = data or described.fit.data.source
+    given = [*(setting for setting in kept if not keys_below([setting], NOT_ON_A_SITE)), *settings]
+    defaults = [f"fit.model={json.dumps(described.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *model_defaults(given)]
+    scenario = load_job_scenario("local", [*defaults, *given, "fit.data.partition=own"])
+    job = hand_tau_to_policy(site, scenario.fit, _keys(given))
+    return scenario.of_fit(replace(job, data=replace(job.data, source=data or job.model)))  # a setting could become a path
 
 
 def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:

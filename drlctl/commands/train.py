@@ -63,7 +63,8 @@ def command(
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
     With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.  With --release,
-    the exit code is 1 if the trial withdraws the policy.
+    the exit code is 1 if the trial withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
+    tau; for that, the devices first try the job with each tau for up to `job.record_s`.
     """
     from drlctl.agents.training.configs import config_of
     from drlctl.envs.scenario import load_scenario
@@ -84,6 +85,7 @@ def command(
     from drlctl.serving.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
+    from drlctl.workflows.site.tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
 
     folder = _folder(out, resume=resume, overwrite=overwrite)
@@ -109,6 +111,8 @@ def command(
     )
     with ProgressLine() as progress:
         results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
+        if found is not None:
+            results = train_tau(found, training, results, folder, progress)
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
         _print_results(best, results)

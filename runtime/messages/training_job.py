@@ -223,7 +223,7 @@ class TauSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Local steps per round (tau)."""
 
     rule: Literal["fixed", "adaptive", "decided"] = "fixed"
-    """`fixed`: always `tau`. `adaptive`: by the algorithm of Wang et al., JSAC 2019. `decided`: by a controller, round by round."""
+    """`fixed`: always `tau`. `adaptive`: by the algorithm of Wang et al., JSAC 2019. `decided`: by a site's policy, round by round."""
     tau: AtLeastOne = 10
     """Local steps per round. `decided` starts with it, and `adaptive` with 1."""
     max_tau: AtLeastOne = 100

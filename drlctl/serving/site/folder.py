@@ -6,6 +6,7 @@ releases/       signed releases, and the state of the rollout
 files/          model files and bundles, by their hashes
 models/         the folder of each released model, with its examples
 measured/       speeds, links and load, as the nodes have reported them
+jobs/           the rounds of each model's last training job
 node/           the node beside the controller, as the folder of any other machine
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 

@@ -27,6 +27,7 @@ from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.serving.site.releases import Order, ReleaseFolder
 from drlctl.system.workload import labelled_workload
+from drlctl.workflows.jobs.site_job import SiteJob
 from drlctl.workflows.publishing import publish
 from drlctl.workflows.releasing import LOOK_S, end_of
 
@@ -115,6 +116,7 @@ class VersionReleaser:
             if (num_rounds := self._job.report.num_rounds) == seen_rounds:
                 continue
             seen_rounds = num_rounds
+            SiteJob(job=self._job.config, initial_loss=self._job.report.initial_loss, rounds=self._job.records).save(self._site)
             try:
                 self._release_if_better(num_rounds)
             except (DrlctlError, OSError) as exc:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,9 +23,10 @@ from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.access import access_for
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
-from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines, on_machines
-from drlctl.workflows.jobs.own_data import OnClients, run_on_machines
+from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines
+from drlctl.workflows.jobs.own_data import OnClients, resolve_for_machines, run_on_machines
 from drlctl.workflows.jobs.run_jobs import run_remaining, warm_up
+from drlctl.workflows.jobs.site_job import NOBODY_DECIDES
 
 OnUnfinished = Callable[[FitRun], None]
 """Called with the results so far of a run that is interrupted or fails, after its nodes have stopped."""
@@ -50,6 +50,8 @@ def fit(
         raise InvalidConfig("jobs on the same nodes need the same data and clients")
     if any(job.data.is_own for job in jobs):
         raise InvalidConfig("nodes on this host have no data of their own: train on a site, or give another data.partition")
+    if any(job.tau.rule == "decided" for job in jobs):
+        raise InvalidConfig(NOBODY_DECIDES)
     first, _ = resolve_job(jobs[0])
     check_data(first)
     jobs = [first, *jobs[1:]]
@@ -68,9 +70,7 @@ def fit_on_machines(
     on_unfinished: OnUnfinished,
 ) -> FitRun:
     """Run the scenario's job on the own data of running nodes.  Raises like `on_machines`, `resolve_job` and `run_on_machines`."""
-    job = on_machines(scenario.fit, machines)
-    name = f"{job.model}-{secrets.token_hex(4)}"  # nodes keep the state of jobs by their names
-    job, start = resolve_job(msgspec.structs.replace(job, name=name, folder=name))
+    job, start = resolve_for_machines(scenario.fit, machines)
     folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
     write_json(folder.path / MACHINES_NAME, machines)
     write_json(folder.path / JOBS_NAME, [job])
@@ -132,7 +132,9 @@ def _run_on_machines(
     with held(folder):
         ledger = FitLedger(folder, [job], ())
         with _telling_if_unfinished(ledger, on_unfinished):
-            ledger.add(job, run_on_machines(job, start, machines, folder.weights, progress, on_clients))
+            ledger.add(
+                job, run_on_machines(job, start, machines, folder.weights, progress, on_clients, lambda so_far: so_far.save(machines.site))
+            )
     return ledger.run
 
 

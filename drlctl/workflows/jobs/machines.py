@@ -27,7 +27,12 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
     edges: dict[str, str]
     clouds: dict[str, str]
     keys: str = ""
-    """Folder of the keyring with which to connect; empty: that of this user."""
+    """Folder of the site's keyring."""
+
+    @property
+    def site(self) -> Path:
+        """The folder of their site."""
+        return Path(self.keys).parent
 
 
 def check_site(site: Path) -> None:

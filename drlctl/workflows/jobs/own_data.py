@@ -3,31 +3,48 @@
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.console.output import note
 from drlctl.experiments.output.report import Grid
 from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.messages import FitJob, FitReady, RoundRecord
+from drlctl.runtime.messages import FitJob, FitReady, FitReport, RoundRecord
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.aggregation.update import credible_examples
 from drlctl.runtime.training.federated.sampling import num_drawn
 from drlctl.runtime.training.session import EnrolledClient, FitSession
-from drlctl.workflows.jobs.machines import Machines, roles_of
+from drlctl.workflows.jobs.fit_checks import resolve_job
+from drlctl.workflows.jobs.machines import Machines, on_machines, roles_of
 from drlctl.workflows.jobs.run_jobs import follow
+from drlctl.workflows.jobs.site_job import SiteJob
 
 OnClients = Callable[[Grid], None]
 """Called with the table of the clients, before the first round."""
 
 
+def resolve_for_machines(job: FitJob, machines: Machines) -> tuple[FitJob, tuple[np.ndarray, ...]]:
+    """`resolve_job` for these machines, under a new name, because nodes keep the state of jobs by their names."""
+    name = f"{job.model}-{secrets.token_hex(4)}"
+    return resolve_job(replace(on_machines(job, machines), name=name, folder=name))
+
+
 def run_on_machines(
-    job: FitJob, start: Sequence[np.ndarray], machines: Machines, result: Path, progress: Progress, on_clients: OnClients
+    job: FitJob,
+    start: Sequence[np.ndarray],
+    machines: Machines,
+    result: Path | None,
+    progress: Progress,
+    on_clients: OnClients | None,
+    on_round: Callable[[SiteJob], None],
 ) -> tuple[RoundRecord, ...]:
     """Run the job to its end, from its start or its saved state, write the state dict to `result`, and return the records of all rounds.
 
+    `on_round` gets the job with its rounds so far, unless its server has lost the first loss in a restart.
     The nodes are free for other jobs afterwards. They keep the job's state unless it is done.
     Raises InvalidInput if a node refuses the job, PeerLost if a server or too many clients are away, NotAllowed and RoundFailed.
     """
@@ -35,16 +52,25 @@ def run_on_machines(
     def connect(edge_of: Mapping[str, str]) -> FitSession:
         return FitSession(job, roles_of(job, machines, edge_of), start=start, keys=machines.keys)
 
+    def keep_round(record: RoundRecord, report: FitReport) -> None:
+        epoch_steps = max(1, *(one.ready.num_examples // job.local.batch_size for one in clients if one.ready is not None))
+        rounds.append(replace(record, tau=job.local.epochs * epoch_steps or record.tau, held_back={}, comparison=None))
+        if report.initial_loss is not None:
+            on_round(SiteJob(job=job, initial_loss=report.initial_loss, rounds=tuple(rounds), epoch_steps=epoch_steps))
+
+    rounds: list[RoundRecord] = []
     is_done = False
     with connect({}) as everybody:
         try:
             progress("clients load torch and their data", 0.0)
             clients = everybody.enrol()
-            on_clients(clients_grid(job, clients))
+            if on_clients is not None:
+                on_clients(clients_grid(job, clients))
             check_clients(job, clients)
-            note(*doubts(job, clients), who_may_join(job, machines))
+            if on_clients is not None:
+                note(*doubts(job, clients), who_may_join(job, machines))
             with connect({client.name: client.edge for client in clients}) as session:
-                records = follow(session, progress, result)
+                records = follow(session, progress, result, keep_round)
             is_done = True
         finally:
             everybody.stop(erase=is_done)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from drlctl.console.output import note
@@ -64,7 +65,12 @@ def run_job(nodes: RunningNodes, job: FitJob, progress: Progress, result: Path |
     return records
 
 
-def follow(session: FitSession, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
+def follow(
+    session: FitSession,
+    progress: Progress,
+    result: Path | None = None,
+    on_round: Callable[[RoundRecord, FitReport], None] = lambda *_: None,
+) -> tuple[RoundRecord, ...]:
     """Start a session's job, and return the records of all rounds once it is done.  Raises like `FitSession.start` and `run`.
 
     `result`: the file for the state dict of the trained network.  A `local` job has none, because each client has its own.
@@ -75,7 +81,8 @@ def follow(session: FitSession, progress: Progress, result: Path | None = None) 
         note(f"job {job.name!r} continues after round {before}")
     away = set[str]()
 
-    def on_record(record: RoundRecord, _: FitReport) -> None:
+    def on_record(record: RoundRecord, report: FitReport) -> None:
+        on_round(record, report)
         if record.round <= before:
             return
         if job.data.is_own:

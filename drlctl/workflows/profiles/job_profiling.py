@@ -81,6 +81,11 @@ def profile_job_live(
     ]
     with start_fast_nodes() as fast:
         fitted = _record(scenario, fast, [*changing, *adaptive], lambda record: (record.tau * step_s + transfer_s) / covered_s, progress)
+    return profile_job(fit, fitted, held_out, make_wan_model(scenario, wan))
+
+
+def make_wan_model(scenario: Scenario, wan: LinkProfile) -> Callable[[float, float], float]:
+    """(bytes of an update, bytes of the weights) -> seconds that a round of the scenario's job spends between edge and server."""
     link = link_in_force(scenario.topology.wan, wan)
 
     def wan_s(up_bytes: float, down_bytes: float) -> float:
@@ -89,7 +94,7 @@ def profile_job_live(
         to_all_s = mean_transfer_s(link.down_rate, "down", scenario.fit.data.num_clients * down_bytes)
         return mean_transfer_s(link.rate, "up", up_bytes) + to_all_s + 2 * link.delay_s
 
-    return profile_job(scenario.fit, fitted, held_out, wan_s)
+    return wan_s
 
 
 def mean_transfer_s(rate: RateConfig, direction: str, num_bytes: float) -> float:

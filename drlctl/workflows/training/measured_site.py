@@ -23,6 +23,7 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.catalogue import catalogued
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.cost.speeds import reported_speeds
+from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, with_settings
 from drlctl.envs.simulation.variation import with_edge_load
@@ -75,6 +76,8 @@ class MeasuredSite(NamedTuple):
     """What was found and what is left out, a line each."""
     scratch: Path
     """The folder with the scenario's traces, which ends with this process.  `keep_world` copies them."""
+    job: JobConfig
+    """The description's [job].  `pair` has no job."""
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
         """Those of a bundle's choices that keep the site's limits on privacy and losses."""
@@ -141,12 +144,21 @@ def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = 
     load = _estimate_other_load(recorded, devices, len(names)) / profile.machines["edge"].cores.number
     if len(names) == 1:  # so whatever else the edge reports is in no record
         load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
-    scenario = with_settings(replace(scenario, background=with_edge_load(scenario, profile, min(load, LARGEST_LOAD))), settings)
+    without_job = [setting for setting in settings or () if not setting.startswith("job")]
+    scenario = with_settings(replace(scenario, background=with_edge_load(scenario, profile, min(load, LARGEST_LOAD))), without_job)
     if leave_out_reuse(described) != described:
         notices.append("caches and frame filters are left out: every request is computed")
     notices[:0] = _describe(scenario, profile, devices, load)
     return MeasuredSite(
-        site, Pair(scenario, profile), releases.policy(release, released.model), reference, model_dir, devices, notices, scratch
+        site,
+        Pair(scenario, profile),
+        releases.policy(release, released.model),
+        reference,
+        model_dir,
+        devices,
+        notices,
+        scratch,
+        wanted.job or JobConfig(),
     )
 
 

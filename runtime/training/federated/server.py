@@ -191,6 +191,8 @@ class FederatedServer(RoleBase):
         return self._rounds.open(message, self._weights, at_s)
 
     def _scoring(self) -> Scoring:
+        if self._job.data.is_own and not self._progress.num_rounds:
+            return "first"
         if not self._job.data.is_own or self._unsaved is None:
             return "no"
         if self._is_comparing:
@@ -244,6 +246,8 @@ class FederatedServer(RoleBase):
         if result.weights is None:
             return self._again(at_s, result.error)
         record = self._record(collected, result, at_s)
+        if self._job.data.is_own and not self._progress.num_rounds:
+            _, self._initial_loss = pooled(self._scores.values())
         self._scores = {}
         others_s = collected.transfer_s + record.waiting_s
         self._tau = self._controller.next(self._tau, round_report(record.tau, collected.compute_s, others_s, result.surface))

@@ -47,7 +47,9 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     """
     num_rounds = sum(len(recording.rounds) for recording in recordings)
     if num_rounds < len(_FITTED):
-        raise InvalidInput(f"the fit needs at least {len(_FITTED)} recorded rounds, got {num_rounds}; increase record_s in [job]")
+        raise InvalidInput(
+            f"the fit needs at least {len(_FITTED)} recorded rounds, got {num_rounds}; wait for more, or increase record_s in [job]"
+        )
     recorded = _recorded(recordings)
     if not np.isfinite(recorded).all():
         raise InvalidInput("a run has losses that are not finite; leave out runs that diverged")

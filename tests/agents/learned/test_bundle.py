@@ -124,9 +124,9 @@ def test_other_features_are_refused() -> None:
     """A bundle trained without a training job is refused for a cost model with one."""
     every, _ = cost_models()
     bundle = make_bundle()
-    bundle.check_features(every)
-    with pytest.raises(InvalidBundle, match="trained on features"):
-        bundle.check_features(msgspec.structs.replace(every, job=TRAITS))
+    bundle.check_decides(every)
+    with pytest.raises(InvalidBundle, match="trained to decide no tau"):
+        bundle.check_decides(msgspec.structs.replace(every, job=TRAITS))
 
 
 def test_differences_to_the_training_scenario_are_listed() -> None:
@@ -296,7 +296,7 @@ def test_a_bundle_with_a_digest_of_its_features_is_loaded(path: Path) -> None:
     """It is from a drlctl in which features had no version number."""
     _reseal(path, feature_schema="9da0a073928c166b")
     bundle = load_bundle(path)
-    bundle.check_features(bundle.manifest.cost_model)
+    assert bundle.manifest.features == "1"
 
 
 def test_a_bundle_with_the_feature_of_loading_times_is_loaded_without_it(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Profile
-from tests.agents.bundles import cost_models
+from tests.agents.bundles import cost_models, make_bundle
 from tests.agents.scenarios import short_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import make_profile
@@ -173,3 +173,16 @@ def test_advantages_are_relative_to_the_group() -> None:
 def test_only_the_last_tau_of_a_round_is_a_sample() -> None:
     """Earlier ones have no effect."""
     assert sorted(last_of_rounds(np.array([0, 1, 0, 1, 0]), np.array([0, 0, 0, 1, 1])).tolist()) == [1, 2, 3, 4]
+
+
+def test_a_bundle_that_takes_a_network_for_tau_scores_requests_as_before(folder: Path, tmp_path: Path) -> None:
+    plain = make_bundle()
+    source = load_bundle(folder / BUNDLE_NAME)
+    save_bundle(plain.take_tau_network(source), tmp_path / "both")
+    both = load_bundle(tmp_path / "both")
+    rng = np.random.default_rng(0)
+    state = rng.random(both.manifest.network.state_size, np.float32)
+    candidates = rng.random((5, both.manifest.network.candidate_size), np.float32)
+    before = plain.network().logits(state[: plain.manifest.network.state_size], candidates, np.ones(5, bool))
+    np.testing.assert_allclose(both.network().logits(state, candidates, np.ones(5, bool)), before, atol=1e-5)
+    np.testing.assert_array_equal(both.arrays["tau_state_weight"], source.arrays["tau_state_weight"])

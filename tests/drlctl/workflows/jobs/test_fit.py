@@ -67,6 +67,7 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (("--set=fit.stragglers.rule=coded", "--set=fit.data.private=true"), 78, "these data are private: they may not be copied"),
         (("--set=fit.air.snr_db=10", "--set=fit.aggregator=median"), 78, "over the air the server gets only a sum"),
         (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),
+        (("--set=fit.tau.rule=decided",), 78, "no policy decides this job's tau"),
         (("--resume", "/nowhere"), 2, "leave out SCENARIO"),
         (("--client", "shop"), 2, "leave out --client"),
     ):

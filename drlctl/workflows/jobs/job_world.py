@@ -1,0 +1,129 @@
+"""The world in which a site's policy learns tau: the requests of one usual device, beside the model's last job.
+
+One job tells little about other taus.  So the devices repeat its beginning with each, and those weights are discarded.
+"""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.console.output import note
+from drlctl.envs.job_config import JobConfig, check_beside, fixed_tau
+from drlctl.envs.pairing import Pair
+from drlctl.envs.workload import mean_rate_per_s
+from drlctl.runtime.errors import DrlctlError, InvalidInput
+from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.messages import FitJob, NetworkSpec, TauSpec
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.training.profile.job_profile import JobProfile, job_digest
+from drlctl.runtime.training.profile.job_profiler import profile_job, step_s_of
+from drlctl.runtime.training.profile.recording import Recording
+from drlctl.workflows.jobs.machines import of_site
+from drlctl.workflows.jobs.own_data import resolve_for_machines, run_on_machines
+from drlctl.workflows.jobs.site_job import SiteJob, locate_job, read_site_job
+from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, job_lines, make_wan_model
+
+MAX_RECORDED_ROUNDS = 30
+EPISODE_REQUESTS = (10, 5000)
+"""An episode lasts as long as the job, but has at least and at most so many requests."""
+ERRORS_PER_LOSS = 0.1
+"""Assumed share of wrong answers that a loss which is lower by 1 avoids.  It is about that of the scenario `train-and-serve`."""
+UNREACHABLE_ACCURACY = 2.0
+"""With a target, each round waits for the evaluation of the last, as it does if tau is decided."""
+
+
+def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
+    """A site's world with the last job of its model; None if it has had none.  It prints what is measured and what is assumed.
+
+    `may_measure`: whether the devices may train.  Otherwise the measurements of the last such call hold.
+    Raises InvalidInput for a job that the simulator does not model, or that has too few rounds.
+    """
+    scenario, profile = world
+    last = read_site_job(site, scenario.model)
+    if last is None:
+        return None
+    max_tau = max(*config.taus, config.held_out_tau)
+    fit = replace(last.job, local=replace(last.job.local, epochs=0), tau=TauSpec(tau=config.taus[0], max_tau=max_tau))
+    try:
+        check_beside(config, fit)
+    except ValueError as exc:
+        raise InvalidInput(f"the simulator does not model the last job of {fit.model}: {exc}") from exc
+
+    path = locate_job(site, fit.model).with_name("profile.json")
+    measured = read_json(path, JobProfile, "the measurements of a job") if path.exists() else None
+    wan_s = make_wan_model(scenario.of_fit(fit), profile.wan)
+    if may_measure and fit.data.is_own and (measured is None or measured.digest != job_digest(fit)):
+        try:
+            *fitted, held_out = _record_taus(site, replace(last, job=fit), config, progress)
+            measured = profile_job(fit, fitted, [held_out], wan_s)
+            write_json(path, measured)
+        except DrlctlError as exc:
+            note(f"the devices cannot try other taus now, so earlier rounds are used: {exc}")
+    if measured is None:
+        recorded = [_make_recording(last)]
+        measured = replace(profile_job(fit, recorded, recorded, wan_s), errors=())
+        note(f"the effect of other taus than {sorted({record.tau for record in last.rounds})} on the loss is ASSUMED")
+    note(*job_lines(measured))
+
+    num_requests = scenario.workload.num_requests
+    if fit.data.is_own:
+        round_s = median(record.compute_s + record.transfer_s for record in last.rounds) + measured.aggregation_s
+        num_requests = int(np.clip(fit.rounds * round_s * mean_rate_per_s(scenario.workload), *EPISODE_REQUESTS))
+    objective = scenario.objective
+    if not objective.loss_drop:
+        objective = replace(objective, loss_drop=ERRORS_PER_LOSS * objective.error * num_requests)
+        note(f"objective.loss_drop is ASSUMED to be {objective.loss_drop:g}, beside the cost of {num_requests} requests")
+    fit = replace(fit, network=NetworkSpec(), facts=None)
+    beside = replace(
+        scenario,
+        topology=scenario.topology.usual_nodes(),
+        workload=replace(scenario.workload, num_requests=num_requests),
+        evaluation=replace(scenario.evaluation, num_requests=num_requests),
+        objective=objective,
+        fit=fit,
+        job=config,
+    )
+    return Pair(beside, replace(profile, job=replace(measured, digest=job_digest(fit))))
+
+
+def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progress) -> list[Recording]:
+    """Short runs of the job on its devices, from the model's present weights.  The last has `held_out_tau`."""
+    fit = last.job
+    machines = of_site(site, last.rounds[-1].clients, needs_cloud=False)
+    step_s = step_s_of(last.rounds)
+    transfer_s = median(record.transfer_s for record in last.rounds)
+    places = np.unique(np.linspace(0, len(config.taus) - 1, config.num_recordings).round().astype(int))
+    rules = [fixed_tau(fit, config.taus[place]) for place in places]
+    if can_adapt_tau(fit):
+        rules.append(replace(fit.tau, rule="adaptive"))
+    recordings = []
+    for number, rule in enumerate((*rules, fixed_tau(fit, config.held_out_tau))):
+        rounds = int(np.clip(math.ceil(config.record_s / (rule.tau * step_s + transfer_s)), MIN_ROUNDS, MAX_RECORDED_ROUNDS))
+        local = replace(fit.local, seed=number * fit.data.num_clients)  # or else the held-out run would repeat a fitted one
+        job, start = resolve_for_machines(
+            replace(fit, tau=rule, local=local, rounds=rounds, target_accuracy=UNREACHABLE_ACCURACY), machines
+        )
+        so_far: list[SiteJob] = []
+        run_on_machines(replace(job, folder=""), start, machines, None, progress, None, so_far.append)
+        if not so_far:
+            raise InvalidInput("no client has measured a loss")
+        recordings.append(_make_recording(so_far[-1]))
+    return recordings
+
+
+def can_adapt_tau(fit: FitJob) -> bool:
+    """Whether the job may have the adaptive rule of Wang et al., which needs SGD and the gradient of each client."""
+    try:
+        replace(fit, tau=replace(fit.tau, rule="adaptive"))
+    except ValueError:
+        return False
+    return True
+
+
+def _make_recording(job: SiteJob) -> Recording:
+    return Recording(initial_loss=job.initial_loss, rounds=job.rounds)

@@ -1,0 +1,87 @@
+"""The last job of each model of a site, and the released policy's part in the next one."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.console.output import note
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.serving.site.releases import ReleaseFolder
+
+MAX_ROUNDS = 200
+"""So many first rounds of a job are kept."""
+NOBODY_DECIDES = (
+    "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or train a policy for a site's federated job with"
+    " `drlctl train --site --release`"
+)
+
+
+class SiteJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A job that runs or has run on a site."""
+
+    job: FitJob
+    initial_loss: float
+    rounds: tuple[RoundRecord, ...]
+    """Each has the local steps of the largest client as its tau, also if the job counts epochs."""
+    epoch_steps: int = 1
+    """Local steps in which that client sees all of its examples."""
+
+    def save(self, site: Path) -> None:
+        """Make it the last job of its model.  A failure is only printed, because the job can go on."""
+        try:
+            if len(self.rounds) <= MAX_ROUNDS:
+                write_json(locate_job(site, self.job.model), self)
+        except OSError as exc:
+            note(f"the job's rounds are not kept for `drlctl train --site`: {exc}")
+
+
+def locate_job(site: Path, model: str) -> Path:
+    """The file with a model's last job."""
+    return site / "jobs" / model / "last.json"
+
+
+def read_site_job(site: Path, model: str) -> SiteJob | None:
+    """The last job of a model; None if it has had none.  Raises InvalidInput for a damaged file."""
+    path = locate_job(site, model)
+    return read_json(path, SiteJob, "the last job of a site") if path.exists() else None
+
+
+def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
+    """Let the released policy decide the job's tau, if it has learned that, and if the owner has not set the work of a round.
+
+    `given`: the keys that the owner has set.  Raises InvalidConfig for a decided tau that no policy would decide, and InvalidRelease.
+    """
+    is_wanted = job.tau.rule == "decided"
+    if not is_wanted and {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}.intersection(given):
+        return job
+    releases = ReleaseFolder(site)
+    release = releases.read(releases.present()).release
+    if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
+        policy = releases.policy(release, job.model)
+        if policy.cost_model.job is not None and not policy.chooser:
+            return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
+        if policy.chooser not in ("", *HEURISTICS):  # an own class may decide tau
+            return job
+    if is_wanted:
+        raise InvalidConfig(NOBODY_DECIDES)
+    return job
+
+
+def _begin_with_tau(site: Path, job: FitJob, tau: int, given: Sequence[str]) -> FitJob:
+    """If a round is now shorter than an epoch, the job gets more rounds, so that it does not learn less by default."""
+    if "fit.tau.tau" in given:
+        tau = job.tau.tau
+    rule = replace(job.tau, rule="decided", tau=min(tau, job.tau.max_tau))
+    rounds = job.rounds
+    if "fit.rounds" not in given and (last := read_site_job(site, job.model)) is not None:
+        rounds = max(rounds, math.ceil(rounds * last.epoch_steps / rule.tau))
+    note(f"the released policy decides tau: {rule.tau} at first, and anew at requests to {job.model}; --tau or --epochs overrides it")
+    return replace(job, tau=rule, rounds=rounds, local=replace(job.local, epochs=0))

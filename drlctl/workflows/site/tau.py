@@ -1,0 +1,96 @@
+"""Train and evaluate the part of a site's policy that decides tau.
+
+A site mostly serves without a job.  So its network for requests learns without one, and the network for tau is added afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from drlctl.agents.learned.bundle import load_bundle, save_bundle
+from drlctl.agents.tuning.tau_rules import TUNED_TAUS
+from drlctl.console.output import note
+from drlctl.envs.job_config import JobConfig
+from drlctl.envs.pairing import Pair
+from drlctl.envs.simulation.supported import training_steps
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.progress import Progress
+from drlctl.workflows.comparison.on_site import SiteComparison
+from drlctl.workflows.comparison.policies import LEARNED
+from drlctl.workflows.comparison.simulation import evaluate_simulated
+from drlctl.workflows.jobs.job_world import build_job_world, can_adapt_tau
+from drlctl.workflows.profiles.recorded_world import keep_world
+from drlctl.workflows.training.measured_site import MeasuredSite
+
+if TYPE_CHECKING:
+    from drlctl.workflows.training.policy_training import Trained, Training
+
+TAU_NAME = "tau"
+"""Of the subfolder of a run with the job's world and the results for tau."""
+MOST_EPISODES = 256
+"""Limits the steps of a training if episodes are short.  `train` multiplies them for tau."""
+
+
+def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> list[Trained]:
+    """Add a network for tau to the bundles of a site's training, if the model has had a job.  Raises what `train` raises.
+
+    If that job cannot be simulated, the bundles keep the released network for tau.
+    """
+    from drlctl.agents.training.train import train  # imports torch
+
+    source = site.policy.bundle
+    if (world := _find_world(site, Pair(training.scenario, training.profile), site.job, progress, may_measure=True)) is not None:
+        scenario, profile = keep_world(world, out / TAU_NAME)
+        source = train(
+            scenario,
+            profile,
+            seed=training.seed,
+            timesteps=min(training.timesteps or training_steps(scenario), MOST_EPISODES * scenario.num_requests),
+            config=training.config,
+            decisions=training.decisions,
+            out_dir=out / TAU_NAME,
+            progress=progress,
+            learns_requests=False,
+        ).bundle
+    if (job := source.manifest.cost_model.job) is None:
+        return list(results)
+    note(f"the policy also decides tau, and begins with the best fixed one, {job.tau}")
+    if source.is_rule:
+        note("it keeps that tau, because no network clearly cost less")
+    bundles = [save_bundle(load_bundle(Path(one.bundle)).take_tau_network(source), Path(one.bundle)) for one in results]
+    return [replace(one, digest=bundle.manifest.digest) for one, bundle in zip(results, bundles, strict=True)]
+
+
+def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:
+    """Simulate the policy with its own taus, and with those of each tuned rule, in a subfolder of the run.  None if it decides no tau."""
+    job = load_bundle(plan.bundle).manifest.cost_model.job
+    site = plan.site
+    if job is None or (world := _find_world(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
+        return None
+    rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(world.scenario.fit)]
+    folder, _ = evaluate_simulated(
+        *world,
+        bundles=[plan.bundle],
+        names=[*rivals, LEARNED],
+        reference=rivals[0],
+        num_episodes=num_episodes,
+        root=run.path,
+        name=TAU_NAME,
+        ray=ray,
+        progress=progress,
+    )
+    keep_world(world, folder.path)
+    return folder
+
+
+def _find_world(site: MeasuredSite, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
+    try:
+        return build_job_world(site.folder, world, config, progress, may_measure=may_measure)
+    except InvalidInput as exc:
+        note(f"tau is left out: {exc}")
+        return None

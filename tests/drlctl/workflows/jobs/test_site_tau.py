@@ -1,0 +1,128 @@
+"""Jobs on a site with an own model and the device's own data, and the policy that learns their tau."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+from drlctl import Client
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.commands.fit_options import as_settings, load_site_job
+from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.fit.run import read_fit_run
+from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_own
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.workflows.jobs.site_job import read_site_job
+from drlctl.workflows.publishing import publish
+from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.site.local_site import find_free_port
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import daemon, run_joined, use_home
+from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_answers
+
+DESCRIPTION = (
+    "fit.rounds=10",
+    "fit.local.batch_size=8",
+    "fit.local.learning_rate=0.03",
+    "job.taus=[2, 10]",
+    "job.record_s=0.01",
+    "queue_factors=[1, 1, 1]",
+    "training.num_envs=8",
+)
+
+
+@pytest.fixture
+def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of the device of a site in tmp_path/site, which serves `shades`."""
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
+    settings = Settings(mean=MEAN, std=STD, classes=(*COLOURS, "d", "e"))
+    model = build_own(add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings)))
+    data = paint_shops(tmp_path)["device-0"]
+    (data / "train/red/phone.heic").touch()
+    prepare_site(tmp_path / "site", f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
+    publish(tmp_path / "site", [model], settings=[*DESCRIPTION, f"fit.data.classes={list(COLOURS)}"])
+    with ExitStack() as stack:
+        stack.enter_context(use_home(tmp_path))
+        controller = stack.enter_context(daemon(tmp_path / "site"))
+        stack.enter_context(run_joined(controller, "edge", "--address", "127.0.0.1"))
+        own = ("--data", f"shades={data}", "--allow-network", FACTORY, "--train-on", "cpu:1")
+        yield stack.enter_context(run_joined(controller, "device", *own)).ready["address"]
+
+
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 4)
+    monkeypatch.setattr("drlctl.agents.training.tau_ppo.NUM_IMITATION_STEPS", 5)
+    monkeypatch.setattr("drlctl.agents.tuning.tau_rules.NUM_EPISODES", 2)
+    site = tmp_path / "site"
+
+    def run(command: str, code: int = 0) -> str:
+        ran = run_here(*command.split(), cwd=tmp_path)
+        assert ran.returncode == code, ran.stderr
+        return ran.stderr
+
+    def read_rounds(name: str) -> list[RoundRecord]:
+        (records,) = read_fit_run(RunFolder(tmp_path / "runs" / name))[1].values()
+        return records
+
+    assert "no policy decides" in run("fit --set fit.tau.rule=decided", 78)
+    assert "device leaves out 1 file" in run("fit --no-build --name first")
+    tally = read_rounds("first")[-1].held_back["device"]
+    state = load_file(tmp_path / "runs/first/weights.safetensors")
+    assert (tally.num_right, tally.loss) == pytest.approx(plain_answers(state, tmp_path / "device-0"), abs=1e-4)
+    last = read_site_job(site, "shades")
+    assert last is not None
+    assert [record.tau for record in last.rounds] == 10 * [36 // 8]
+    assert last.initial_loss > tally.loss
+
+    assert "tau 10 (held out)" in run("train --site --n-timesteps 64")
+    run("release --bundle runs/train/bundle --no-trial")
+    run("evaluate --site --simulated --episodes 2 --policy greedy --name compared")
+    compared = json.loads((tmp_path / "runs/compared/tau/summary.json").read_text())["policies"]
+    assert set(compared) == {"learned", "learned, best fixed tau", "learned, decreasing tau", "learned, threshold tau"}
+
+    learned = load_bundle(tmp_path / "runs/train/bundle").manifest.cost_model.job
+    assert learned is not None
+    assert "release 3 is in use" in run("fit --release --no-trial --name second")
+    assert read_rounds("second")[0].tau == learned.tau
+    assert load_site_job(site, [], "").fit.tau.rule == "decided"
+    assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"
+
+    is_over = threading.Event()
+
+    def ask() -> None:
+        with Client(device) as client:
+            while not is_over.wait(0.01):
+                client.infer(tmp_path / "device-0/test/red/12.png", deadline_s=30.0)
+
+    with ThreadPoolExecutor() as pool:
+        asking = pool.submit(ask)
+        try:
+            run("fit --no-build --name third --rounds 30 --set fit.tau.rule=decided --set fit.tau.tau=7")
+        finally:
+            is_over.set()
+        asking.result()
+    first, *_, final = read_rounds("third")
+    assert first.tau == 7
+    assert final.tau in learned.taus
+
+
+@pytest.mark.slow
+def test_the_description_comes_between_the_defaults_and_the_options(digits_model: Path, tmp_path: Path) -> None:
+    prepare_site(tmp_path, "tcp://127.0.0.1:7000", "127.0.0.1:0")
+    publish(tmp_path, [digits_model], settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"])
+    job = load_site_job(tmp_path, [], "").fit
+    assert (job.model, job.data.source, job.local.optimiser, job.local.epochs) == ("digits-cnn", "stock", "sgd", 3)
+    job = load_site_job(tmp_path, as_settings(tau="5"), "other").fit
+    assert (job.data.source, job.local.epochs, job.tau.tau) == ("other", 0, 5)
