@@ -130,6 +130,18 @@ def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
     assert {each.variant for each in allowed_decisions(task, scenario_of([]))} == {"fp32"}
 
 
+@pytest.mark.parametrize(
+    ("settings", "is_allowed"),
+    [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "workload.max_changed_answers=0.001"], False)],
+)
+def test_the_switch_for_confident_exits_allows_only_those_and_keeps_to_a_share(settings: list[str], is_allowed: bool) -> None:
+    profile = manifest_profile(OWN)
+    variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
+    decisions = generalist_for(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
+    assert any(each.early_exit for each in decisions) == is_allowed
+    assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
+
+
 def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     generalist_for(manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
     (warning,) = caplog.messages

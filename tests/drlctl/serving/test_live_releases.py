@@ -18,6 +18,7 @@ from drlctl.fronts.http.front import HttpFront
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
@@ -229,6 +230,20 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
             assert [edge.name for edge in session.status().edges if edge.state == "in use"] == ["yard"]
             assert run_here("rollback", "--no-wait", "--site", str(site), cwd=site).returncode == 0
             until(lambda: moved_to(hall) is None, 30.0)
+
+
+@pytest.mark.live
+def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hungry = ComputePower(busy_watts=1e9, idle_watts=0)
+    monkeypatch.setattr("drlctl.runtime.node.workers.release_loader.measure_power", lambda compute: compute() and hungry)
+    with (
+        daemon(site) as controller,
+        joined(site, "device", controller.address, measures_power=True) as device,
+        Client(device.address, keys=site / "keys") as client,
+    ):
+        outcome = client.infer(red_picture(), deadline_s=30.0).outcome
+        assert outcome.energy_joules >= 0.99e9 * outcome.breakdown.compute_s[0] > 0
+        assert device.machine.node.releases.present.policies["net"].fallback.cost_model.compute_power == hungry
 
 
 def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site: Path, versions: tuple[Built, Built]) -> None:

@@ -34,6 +34,7 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.serving.controller.candidate import LoadedRelease
 from drlctl.serving.generalist import make_general_policy, measure_reference
 from drlctl.serving.model_policy import ModelPolicy
 from drlctl.serving.site.description import (
@@ -304,6 +305,8 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
             assert look_up(configure(tier, release.description), key) == given, key
             fresh = make_general_policy(reference, scenario).cost_model
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
+        elif key == "site.max_drift":
+            assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).ref().max_drift == value
         elif table in ("workload", "site") or key in ("fit.data.private", "techniques.early_exit"):
             assert configure("device", release.description) != configure("device", first.description), key
         elif table == "techniques":

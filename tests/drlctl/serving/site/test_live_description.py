@@ -60,3 +60,25 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
         until(lambda: computes(client, ON_DEVICE), LIMIT_S)
         with pytest.raises(DrlctlError, match="similarity"):
             client.infer(SEVEN, decision=ON_EDGE)
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_with_discovery_a_device_finds_its_edge_at_a_new_address_without_the_controller(tmp_path: Path) -> None:
+    pytest.importorskip("zeroconf", reason="needs the extra mdns")
+    edge = tmp_path / "edge"
+    address = free_address()
+    with contextlib.ExitStack() as stack:
+        own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", "site.discovery=true", *own))
+        assert init.stdout is not None
+        token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        stack.enter_context(running(tmp_path / "device", "join", token, "--listen", address, "--http", ""))
+        client = stack.enter_context(Client(address))
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)
+        init.terminate()
+        init.wait(LIMIT_S)
+        assert not computes(client, ON_EDGE)
+        (edge / "site" / "node").rename(edge / "machine")
+        stack.enter_context(running(edge, "join", "--listen", free_address()))
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)
