@@ -96,7 +96,7 @@ def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] 
         if path not in allowed_names():
             raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
     tiers = {name: topology.tier(name) for name in TIERS}
-    changes = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
+    changes: dict[str, object] = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
     changes[tier] = replace(tiers[tier], providers=providers or tiers[tier].providers)
     if tier != "device":
         changes |= {key: getattr(Topology(), key) for key in DEVICE_KEYS}
