@@ -35,7 +35,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
-from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
+from drlctl.workflows.profiles.profiling import profile_live
 
 NUM_STEPS = 6
 NUM_EPISODES = {"compiled": 300, "event-driven": 50}
@@ -143,8 +143,8 @@ def build_model(steps: Steps, scenario: Scenario) -> None:
 
 def measure(steps: Steps, scenario: Scenario, folder: RunFolder) -> Profile:
     """Measure each stage of each variant on each tier, and calibrate the simulator on live requests."""
-    with steps.step("profile", "start device, edge and cloud, and measure the model on them") as line, started_nodes(scenario) as nodes:
-        profile, residuals = profile_nodes(scenario, nodes, line)
+    with steps.step("profile", "start device, edge and cloud, and measure the model on them") as line:
+        profile, residuals = profile_live(scenario, line)
         save_profile(profile, folder.profile)
     error = f"median error of the calibrated simulator: {residuals.median_abs_fraction:.1%} over {residuals.num_requests} requests"
     for text in (error, *residuals.busy_notice(), *profile.steal_notice()):

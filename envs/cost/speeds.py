@@ -114,6 +114,6 @@ def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops
     ]
     for variant, reference_s in model.reference_s:
         weights_s = is_run * reference_s
-        own = weights_s.any(axis=1) & [decision.variant == variant for decision in decisions]
+        own = weights_s.any(axis=1) & np.array([decision.variant == variant for decision in decisions])
         slowdowns[own] = weights_s[own] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[own].sum(axis=1)
     return slowdowns

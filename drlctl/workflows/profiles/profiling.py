@@ -62,14 +62,15 @@ def scenario_of(scenario: Scenario, model: str, progress: Progress) -> Scenario:
 
 
 def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Residuals]:
-    """Start the scenario's nodes, measure its model on them, calibrate the simulator, and stop them.
+    """Start the scenario's nodes, measure its model and its training job on them, calibrate the simulator, and stop them.
 
     Raises MissingExtra if the model is not built and cannot be, UnknownModel for a model without data, SystemFailure if a node does not
-    start.
+    start, PeerLost if it does not answer, and what `profile_job_live` raises.
     """
     ensure_model(scenario.model, progress=progress)
-    with started_nodes(scenario) as nodes:
-        return profile_nodes(scenario, nodes, progress)
+    with started_nodes(scenario) as nodes, kept_awake(scenario.evaluation.keep_awake) as awake:
+        profile, residuals = _profile_nodes(scenario, nodes, progress)
+    return replace(profile, kept_awake=awake), residuals
 
 
 def started_nodes(scenario: Scenario) -> RunningNodes:
@@ -78,17 +79,6 @@ def started_nodes(scenario: Scenario) -> RunningNodes:
     model_dirs = ensure_models(scenario.models)
     access = job_access(scenario)
     return launch_nodes(alone.topology, *model_dirs, entry=NODE_ENTRY, num_devices=alone.num_devices, training=access)
-
-
-def profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:
-    """Measure the scenario's model on running nodes, calibrate the simulator on live requests, and profile its training job, if any.
-
-    `evaluation.keep_awake` of the scenario decides whether the processors are kept busy.
-    Raises PeerLost if a node does not answer, and what `profile_job_live` raises.
-    """
-    with kept_awake(scenario.evaluation.keep_awake) as awake:
-        profile, residuals = _profile_nodes(scenario, nodes, progress)
-    return replace(profile, kept_awake=awake), residuals
 
 
 def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) -> tuple[Profile, Residuals]:

@@ -37,7 +37,7 @@ from drlctl.serving.fallback import NODE_ENTRY
 from drlctl.workflows.comparison.evaluation import with_evaluation
 from drlctl.workflows.comparison.matchup import record_sources
 from drlctl.workflows.modelling.models import show_model
-from drlctl.workflows.profiles.profiling import profile_nodes, started_nodes
+from drlctl.workflows.profiles.profiling import profile_live
 
 CODECS = ("identity", "fp16", "int8", "int8+zstd", "topk10", "identity+zstd", "identity+lz4")
 """Codecs that are measured if the scenario lists none."""
@@ -63,7 +63,7 @@ def run_techniques(
     """Measure every technique (or those in `names`) off and on, live; write records and techniques.json into a run folder.
 
     `seeds` has one seed for each block, `num_requests` is the length of a block; defaults: `in_blocks`.  Failed episodes are in
-    `Effect.lost`.  Raises InvalidInput for an unknown name and for a technique without a block both off and on, and what `profile_nodes`
+    `Effect.lost`.  Raises InvalidInput for an unknown name and for a technique without a block both off and on, and what `profile_live`
     and `create_run` raise.
     """
     entry = show_model(scenario.model)
@@ -71,8 +71,7 @@ def run_techniques(
     _check_names(names, technique_names(entry.variants, _codecs(scenario), is_task=is_task), "technique")
     shown = with_all_techniques(in_blocks(scenario), names)
     evaluated = for_evaluation(with_evaluation(shown, seeds, num_requests))
-    with started_nodes(evaluated) as nodes:
-        profile, _ = profile_nodes(evaluated, nodes, between(progress, 0.0, PROFILE_SHARE))
+    profile, _ = profile_live(evaluated, between(progress, 0.0, PROFILE_SHARE))
     known = {technique.name: technique for technique in all_techniques(evaluated, build_cost_model(profile, evaluated))}
     _check_names(names, known, "technique of this model")
     chosen = [known[name] for name in names or known]

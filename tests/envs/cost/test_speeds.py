@@ -39,7 +39,7 @@ def test_a_policy_for_other_machines_predicts_as_the_profile_of_these(tier: Tier
 
 
 def test_a_bundle_without_reference_times_follows_the_speed_of_the_whole_variant() -> None:
-    model = replace(build_cost_model(REFERENCE, SCENARIO), reference_s={})
+    model = replace(build_cost_model(REFERENCE, SCENARIO), reference_s=())
     assert at_speeds(model, {"edge": TierSpeed(UNEVEN)}).edge_s == pytest.approx([10 * time_s for time_s in model.edge_s])
 
 
@@ -48,4 +48,4 @@ def test_the_stages_of_another_model_do_not_count() -> None:
     assert stand_in.list_stage_slowdowns("fp32", 3) == [10.0] * 3
     assert UNEVEN.list_stage_slowdowns("fp32", 4) == [10.0] * 4
     with pytest.raises(InvalidProfile, match="reference_s"):
-        replace(build_cost_model(REFERENCE, SCENARIO), reference_s={"fp32": (1.0,)})
+        replace(build_cost_model(REFERENCE, SCENARIO), reference_s=(("fp32", (1.0,)),))

@@ -54,7 +54,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))
             for codec in ("identity", CODEC):
-                decision = Decision(model=manifest.model, variant="int8", cuts=(1, manifest.num_stages), exit=0, codec=codec)
+                decision = Decision(model=manifest.model, variant="fp32", cuts=(1, manifest.num_stages), exit=0, codec=codec)
                 requests = draw_requests(workload, SEED, len(examples.labels))
                 expected = right_answers(profile, decision, 0, "test")[requests.example].astype(bool).tolist()
                 assert [[outcome.correct for outcome in play(system, decision)] for system in systems] == [expected] * 2

@@ -146,7 +146,7 @@ def test_preloaded_engine_needs_the_files_no_more(digits_model: Path, tmp_path: 
     for exit, end in enumerate(engine.manifest.exit_ends):
         assert engine.run("int8", 0, end, exit, [IMAGE])[0].shape == (1, 10)
     with pytest.raises(UnknownModel, match="cannot read"):
-        engine.run("int8", 1, 2, None, [IMAGE])
+        engine.run("int8", 1, 3, None, [IMAGE])
 
 
 def test_inputs_from_the_wire_are_taken_as_they_are(engine: Engine, digits_model: Path) -> None:
