@@ -137,7 +137,7 @@ def command(
     if resume is not None:
         start = partial(fitting.resume, resume, on_clients=on_clients)
     elif is_on_site:
-        machines.check_site(site)
+        site = machines.locate_site(site)
         chosen = load_site_job(site, options, data)
         found = machines.of_site(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
         start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)

@@ -62,6 +62,18 @@ class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
     place: Place
 
 
+class Member(msgspec.Struct, kw_only=True):
+    """A machine or a person that has joined."""
+
+    name: str
+    key: str
+    tier: MemberKind
+    place: Place | None = None
+    """Of a server, once it has started."""
+    token: str = ""
+    """The id of the token with which it joined."""
+
+
 class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """All that a machine needs to run its node, except the release."""
 
@@ -71,6 +83,10 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     allowed: tuple[Holder, ...] = ()
     """The content of its keyring."""
     above: tuple[ServerPlace, ...] = ()
+    machines: tuple[Member, ...] = ()
+    """Only for a trainer: all machines of the site."""
+    description: str = ""
+    """Only for a trainer: the site's description."""
 
 
 class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -19,6 +19,8 @@ from drlctl.serving.site.releases import ReleaseFolder
 
 Tables = dict[str, Any]
 
+COPY_NAME = "description.toml"
+"""The file with the description on a trainer's host, which has no releases."""
 BASE: Tables = {"extends": "local"}
 LABORATORY_KEYS = (
     "workload.*rate_per_s",
@@ -46,7 +48,8 @@ def read_description(site: Path) -> str:
     folder = ReleaseFolder(site)
     number = folder.coming()[0] or folder.present()
     if not number:
-        return ""
+        copy = site / COPY_NAME
+        return copy.read_text(encoding="utf-8") if copy.exists() else ""
     return folder.read(number).release.description
 
 

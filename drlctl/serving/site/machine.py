@@ -161,6 +161,12 @@ def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
         return _join_unless_member(folder, token, name, host)
 
 
+def ask_membership(folder: Path, machine: Machine) -> Membership:
+    """The membership as the controller tells it now.  Raises NotAllowed for a member that was removed, and PeerLost."""
+    query = MembershipQuery(request_id=0)
+    return _ask(own_key(folder), machine.controller_key, [machine.controller_host], machine.controller_port, query, ANSWER_S)[1]
+
+
 def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
     hosts = [host] if host else token.hosts
     known = read_machine(folder)

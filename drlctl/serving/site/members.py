@@ -16,7 +16,7 @@ from drlctl.runtime.files import locked, read_json, write_json
 from drlctl.runtime.keys.identity import curve_key, is_signed
 from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
 from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
-from drlctl.runtime.messages.site import MemberKind
+from drlctl.runtime.messages.site import Member, MemberKind
 from drlctl.serving.site.tokens import to_sign
 
 MEMBERS_NAME = "members.json"
@@ -35,18 +35,6 @@ ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cl
 ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {"client": ("client",), "trainer": ("client", "trainer")}
 """Kind of a person -> the roles of its key on every machine."""
 HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
-
-
-class Member(msgspec.Struct, kw_only=True):
-    """A machine or a person that has joined."""
-
-    name: str
-    key: str
-    tier: MemberKind
-    place: Place | None = None
-    """Of a server, once it has started."""
-    token: str = ""
-    """The id of the token with which it joined."""
 
 
 class Invitation(msgspec.Struct, kw_only=True):

@@ -13,7 +13,9 @@ from drlctl.runtime.files import file_state
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder, Keyring
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Membership, MembershipQuery, Message, NodeReport, Observation, Place, Refused
-from drlctl.serving.site.members import MEMBERS_NAME, Member, Members, changing_members, seen_from
+from drlctl.runtime.messages.site import Member
+from drlctl.serving.site.description import read_description
+from drlctl.serving.site.members import MEMBERS_NAME, Members, changing_members, seen_from
 
 log = logging.getLogger(__name__)
 
@@ -51,10 +53,10 @@ class Registry:
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
             if (machine := self._members.machine(sender.key)) is None:
                 raise NotAllowed(REMOVED if sender.key in self.removed else f"{sender.name} is not a machine of this site")
+            if machine in self._members.people:
+                return self._answer_person(machine, query)
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
-        if machine in self._members.people:
-            return replace(self._membership(machine), request_id=query.request_id)
         self._followers[machine.key] = peer, query, source
         self._told[machine.key] = self._membership(machine)
         return replace(self._told[machine.key], request_id=query.request_id)
@@ -91,6 +93,12 @@ class Registry:
         self._told = {machine.key: self._membership(machine) for machine in self.machines if machine.key in before}
         gone = [(self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED)) for key in before.keys() - self._told.keys()]
         return [*gone, *((self._followers[key][0], told) for key, told in self._told.items() if told != before[key])]
+
+    def _answer_person(self, person: Member, query: MembershipQuery) -> Membership:
+        membership = replace(self._membership(person), request_id=query.request_id)
+        if person.tier != "trainer":
+            return membership
+        return replace(membership, machines=tuple(self.machines), description=read_description(self._folder))
 
     def _admit(self, token_key: str, query: JoinQuery) -> Membership:
         with changing_members(self._folder) as members:

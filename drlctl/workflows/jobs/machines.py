@@ -9,10 +9,13 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
+from drlctl.runtime.files import machine_dir, write_atomically, write_json
 from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.transport.sockets import from_this_host, host_of, tcp_address
-from drlctl.serving.site.members import has_members, read_members
+from drlctl.serving.site.description import COPY_NAME, check_no_files
+from drlctl.serving.site.machine import ask_membership, read_machine
+from drlctl.serving.site.members import MEMBERS_NAME, Members, has_members, read_members
 
 MACHINES_NAME = "machines.json"
 """The file of a run that has them."""
@@ -35,13 +38,26 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
         return Path(self.keys).parent
 
 
-def check_site(site: Path) -> None:
-    """Raise InvalidConfig if this folder has no site."""
-    if not has_members(site):
+def locate_site(site: Path) -> Path:
+    """The folder from which a job reads its site: this one, or on a trainer's host one with a new copy of machines and description.
+
+    Raises InvalidConfig if there is neither, and the errors of `ask_membership`.
+    """
+    if has_members(site):
+        return site
+    folder = machine_dir()
+    joined = read_machine(folder)
+    if joined is None or joined.membership.tier != "trainer":
         raise InvalidConfig(
-            f"{site} has no site: run this where `drlctl init` or `drlctl up` runs. With --clients N --data FOLDER,"
+            f"{site} has no site: run this where `drlctl init` or `drlctl up` runs, or join as a trainer. With --clients N --data FOLDER,"
             " nodes on this host divide one folder"
         )
+    told = ask_membership(folder, joined)
+    check_no_files("", told.description)
+    write_atomically(folder / COPY_NAME, told.description.encode())
+    listen = tcp_address(joined.controller_host, joined.controller_port)
+    write_json(folder / MEMBERS_NAME, Members(listen=listen, http="", machines=list(told.machines)))
+    return folder
 
 
 def of_site(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
