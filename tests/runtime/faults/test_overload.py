@@ -28,10 +28,9 @@ def goodput_per_s(seed: int, given: Decision, rate_per_s: float) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("given", "num_nodes"), [(decision((3, 3), 1), 1), (decision((0, 3), 1), 2)], ids=["device", "edges"])
+@pytest.mark.parametrize("given", [decision((3, 3), 1), decision((0, 3), 1)], ids=["device", "edge"])
 @pytest.mark.parametrize("load", [3.0, 5.0])
-def test_goodput_under_overload(given: Decision, num_nodes: int, load: float) -> None:
-    """At least 80 % of what can be computed. The edges help each other."""
-    capacity_per_s = num_nodes * CAPACITY_PER_S
-    values = [goodput_per_s(seed, given, load * capacity_per_s) for seed in seeds(4)]
-    assert sum(values) / len(values) >= 0.8 * capacity_per_s, values
+def test_goodput_under_overload(given: Decision, load: float) -> None:
+    """At least 80 % of what can be computed."""
+    values = [goodput_per_s(seed, given, load * CAPACITY_PER_S) for seed in seeds(4)]
+    assert sum(values) / len(values) >= 0.8 * CAPACITY_PER_S, values

@@ -36,7 +36,7 @@ tau = { tau = 100, max_tau = 100 }
 
 
 def test_only_train_and_serve_trains_its_model() -> None:
-    """With another model for the requests, the job has nothing to release.  Nor can nodes that load their models on demand take any."""
+    """With another model for the requests, the job has nothing to release."""
     scenario = load_scenario("train-and-serve")
     assert scenario.trains_its_model
     assert not scenario.of_model("digits-cnn").trains_its_model

@@ -17,6 +17,7 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.commands.fit_options import as_settings, load_site_job
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run
+from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import RoundRecord
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
@@ -24,7 +25,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.workflows.jobs.site_job import read_site_job
 from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import prepare_site
+from drlctl.workflows.site.founding import new_token, prepare_site
 from drlctl.workflows.site.local_site import find_free_port
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, use_home
@@ -75,6 +76,15 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     def read_rounds(name: str) -> list[RoundRecord]:
         (records,) = read_fit_run(RunFolder(tmp_path / "runs" / name))[1].values()
         return records
+
+    with use_home(tmp_path / "laptop"):
+        assert "join as a trainer" in run("fit --model shades", 78)
+        run(f"join {new_token(site, 'trainer', 600.0)[0]} --name ada")
+        assert "is no site" in run("fit --model shades --release", 78)
+        run("fit --model shades --no-build --name remote")
+        assert len(read_rounds("remote")) == 10, "the site's [fit] holds for a trainer too"
+        run(f"remove ada --site {site}")
+        assert "was removed" in run("fit --model shades", NotAllowed.exit_code)
 
     assert "no policy decides" in run("fit --set fit.tau.rule=decided", 78)
     assert "device leaves out 1 file" in run("fit --no-build --name first")
