@@ -15,7 +15,7 @@ from drlctl.runtime.keys.keyring import Holder, Keyring
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Membership, MembershipQuery, Message, NodeReport, Observation, Place, Refused
 from drlctl.runtime.messages.site import Member
 from drlctl.serving.site.description import read_description
-from drlctl.serving.site.members import MEMBERS_NAME, Members, changing_members, seen_from
+from drlctl.serving.site.members import MEMBERS_NAME, Members, changing_members, read_members, seen_from
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +95,8 @@ class Registry:
         return [*gone, *((self._followers[key][0], told) for key, told in self._told.items() if told != before[key])]
 
     def _answer_person(self, person: Member, query: MembershipQuery) -> Membership:
+        if person.key in read_members(self._folder).removed:  # a person asks only once, and would not hear of it a moment later
+            raise NotAllowed(REMOVED)
         membership = replace(self._membership(person), request_id=query.request_id)
         if person.tier != "trainer":
             return membership

@@ -52,6 +52,8 @@ def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
         if opposite := policy.pop("of_learned", None):
             policy["difference"] = {"absolute": {"mean": -opposite["absolute"]["mean"]}}
     before, after = _flat(old), _flat(msgspec.json.decode(encode_json(summarise_run(RunFolder(tmp_path / "run")))))
+    retired = ("/handover", "/handed_over_fraction", "/load device", "/load edge", "/load cloud")
+    before = {key: value for key, value in before.items() if not key.endswith(retired)}
     assert before.keys() <= after.keys()
     assert {key: after[key] for key in before} == pytest.approx(before)
 
