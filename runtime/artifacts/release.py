@@ -94,11 +94,10 @@ class _Signed(msgspec.Struct, frozen=True, kw_only=True):
     signature: str = ""
 
 
-def write_release(release: Release, key: OwnKey | None) -> bytes:
-    """The content of a release's file, signed with `key` if that is given."""
+def write_release(release: Release, key: OwnKey) -> bytes:
+    """The content of a release's file, signed with `key`."""
     text = msgspec.json.encode(release)
-    public, signature = (key.public, key.sign(_PURPOSE + text)) if key is not None else ("", "")
-    return msgspec.json.encode(_Signed(release=msgspec.Raw(text), key=public, signature=signature)) + b"\n"
+    return msgspec.json.encode(_Signed(release=msgspec.Raw(text), key=key.public, signature=key.sign(_PURPOSE + text))) + b"\n"
 
 
 def read_release(data: bytes) -> Release:

@@ -64,8 +64,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""
-    grace_s: NotNegative = 4.0
-    """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
     exit_with_parent: bool = False
     """End when standard input is closed, so that no node outlives the process that started it."""
 

@@ -54,6 +54,8 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Wake
 ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
 LONGEST_WAIT_S = 1.0
+GRACE_S = 4.0
+"""Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
 SWITCH_INTERVAL_S = 5e-4
@@ -183,7 +185,7 @@ class NodeLoop:
             return False
         at_s = time.perf_counter()
         if self._stop_at_s == math.inf:
-            self._stop_at_s = at_s + self._config.grace_s
+            self._stop_at_s = at_s + GRACE_S
             self._handle(events.Stop(at_s=at_s))
             self._publish(at_s)
         is_idle = self.machine.node.may_stop(at_s) or not self._sockets.router.num_connections

@@ -213,7 +213,9 @@ class Daemon:
                 self._caught_up_at_s = self._ticked_at_s
                 return
             name = Sender(received[0], router.sender).bound_name
-            if not self._shares.is_used_up(name, began_at_s := time.monotonic()):
+            if not name:  # the operator's own commands have no limit
+                self._answer(router, *received)
+            elif not self._shares.is_used_up(name, began_at_s := time.monotonic()):
                 self._answer(router, *received)
                 self._shares.spend(name, time.monotonic() - began_at_s)
 

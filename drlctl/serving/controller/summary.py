@@ -22,10 +22,10 @@ MAX_ROUTES_BYTES = 24 * 1024
 """A map of routes must fit into the report.  Only very long names make it larger than this."""
 
 
-def troubles_of(supervisor: Supervisor, registry: Registry | None) -> dict[str, str]:
+def troubles_of(supervisor: Supervisor, registry: Registry) -> dict[str, str]:
     """Name of a node -> what is wrong with it."""
     heard = {report.name for report in supervisor.holdings.reports}
-    absent = [machine.name for machine in registry.machines if machine.name not in heard] if registry is not None else []
+    absent = [machine.name for machine in registry.machines if machine.name not in heard]
     return dict.fromkeys(absent, "has joined, but does not report to the controller") | supervisor.troubles
 
 
@@ -37,7 +37,7 @@ def routes_of(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
     return route_map({device.name: device.report.routes for device in supervisor.devices.copy().values()}, sent)
 
 
-def with_devices(report: ControllerReport, supervisor: Supervisor, registry: Registry | None, at_s: float) -> ControllerReport:
+def with_devices(report: ControllerReport, supervisor: Supervisor, registry: Registry, at_s: float) -> ControllerReport:
     """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
     troubles = troubles_of(supervisor, registry)

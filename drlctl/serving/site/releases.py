@@ -191,8 +191,8 @@ class ReleaseFolder:
         digest, files = pack_policy(policy)
         return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
 
-    def add(self, draft: Release, key: OwnKey | None) -> StoredRelease:
-        """Write a release under the next number, within `writing`.  It is signed with `key`, if that is given.  Raises NotStored."""
+    def add(self, draft: Release, key: OwnKey) -> StoredRelease:
+        """Write a release under the next number, within `writing`.  It is signed with `key`.  Raises NotStored."""
         release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))

@@ -26,6 +26,7 @@ from drlctl.runtime.artifacts.release import (
     read_release,
     write_release,
 )
+from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     CHUNK_BYTES,
@@ -115,7 +116,7 @@ def released(bundle: Bundle, version: str = "", chooser: str = "") -> LoadedRele
     models = (ReleasedModel(model=name, version=version, manifest=keep(b"")),) if version else ()
     stored = ReleasedPolicy(digest=digest, files=tuple(map(keep, files)), chooser=chooser)
     release = Release(number=next(_NUMBERS), models=models, policies={name: stored})
-    return LoadedRelease(StoredRelease(release, keep(write_release(release, None))), {name: policy})
+    return LoadedRelease(StoredRelease(release, keep(write_release(release, OwnKey(bytes(32))))), {name: policy})
 
 
 def digest_of(loaded: LoadedRelease) -> str:

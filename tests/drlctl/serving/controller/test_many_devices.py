@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import time
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -53,7 +54,7 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble(monkeypatch
     assert list(supervisor.drifting) == ["slowest", "slow"]
 
     screen = io.StringIO()
-    print_status(status_of({"controller": with_devices(OWN, supervisor, None, now_s)}), screen)
+    print_status(status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), now_s)}), screen)
     assert len(screen.getvalue().splitlines()) < 50
     for text in ("follows 302 devices", "and 22 more with a fault", "seen by slowest", "14 behind"):
         assert text in " ".join(screen.getvalue().split())
@@ -71,7 +72,7 @@ def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
     hear(supervisor, range(5), EMPTY, 0.0)
     assert caplog.text.count(NOT_FOLLOWED) == 1
     assert b'drlctl_unfollowed_total{limit="devices"} 3.0' in metrics.exposition()
-    (problem,) = status_of({"controller": with_devices(OWN, supervisor, None, 1.0)}).problems
+    (problem,) = status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), 1.0)}).problems
     assert problem.startswith(NOT_FOLLOWED)
     assert not supervisor.limits.sentences(TOLD_S)
 
