@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -20,6 +21,7 @@ from drlctl.runtime.artifacts.manifest import parse_manifest
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile, MalformedMessage, OtherVersion, UnknownModel
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import WIRE_VERSION, Ping, StatusQuery, Submit
+from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.protocol.reports.other_versions import KEEP_S, MAX_LISTED, OtherVersions
 from drlctl.runtime.transport.compatibility import MAGIC, NOTICE
@@ -128,6 +130,7 @@ def test_a_device_with_a_refused_edge_and_controller_answers_alone(digits_model:
     with contextlib.ExitStack() as newer:
         edge, controller = (newer.enter_context(newer_listener()) for _ in range(2))
         with (
+            patch.object(ReleaseLoader, "first", return_value=None),  # its folder stands for the release of its last start
             serving(config(digits_model, upstream=edge, controller=controller)) as node,
             Context() as context,
             Session(context, node.address) as session,
