@@ -29,8 +29,9 @@ from drlctl.workflows.jobs.site_job import SiteJob, locate_job, read_site_job
 from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, job_lines, make_wan_model
 
 MAX_RECORDED_ROUNDS = 30
+MAX_EPISODE_ROUNDS = 100
 EPISODE_REQUESTS = (10, 5000)
-"""An episode lasts as long as the job, but has at least and at most so many requests."""
+"""An episode lasts as long as the job or so many of its rounds, but has at least and at most so many requests."""
 ERRORS_PER_LOSS = 0.1
 """Assumed share of wrong answers that a loss which is lower by 1 avoids.  It is about that of the scenario `train-and-serve`."""
 UNREACHABLE_ACCURACY = 2.0
@@ -73,7 +74,10 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     num_requests = scenario.workload.num_requests
     if fit.data.is_own:
         round_s = median(record.compute_s + record.transfer_s for record in last.rounds) + measured.aggregation_s
-        num_requests = int(np.clip(fit.rounds * round_s * mean_rate_per_s(scenario.workload), *EPISODE_REQUESTS))
+        per_round = round_s * mean_rate_per_s(scenario.workload)
+        num_requests = int(np.clip(min(fit.rounds, MAX_EPISODE_ROUNDS) * per_round, *EPISODE_REQUESTS))
+        if 2 * per_round > EPISODE_REQUESTS[1]:
+            raise InvalidInput(f"a round lasts {per_round:.0f} requests, too many to simulate; run a job with a smaller --tau")
     objective = scenario.objective
     if not objective.loss_drop:
         objective = replace(objective, loss_drop=ERRORS_PER_LOSS * objective.error * num_requests)

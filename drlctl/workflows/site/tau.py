@@ -5,6 +5,7 @@ A site mostly serves without a job.  So its network for requests learns without 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 TAU_NAME = "tau"
 """Of the subfolder of a run with the job's world and the results for tau."""
+HELD_OUT_REQUESTS = 60_000
+"""Limits the held-out episodes if they are long.  Those of a usual training have about as many."""
 MOST_EPISODES = 256
 """Limits the steps of a training if episodes are short.  `train` multiplies them for tau."""
 
@@ -41,7 +44,7 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
 
     If that job cannot be simulated, the bundles keep the released network for tau.
     """
-    from drlctl.agents.training.train import train  # imports torch
+    from drlctl.agents.training.train import NUM_HELD_OUT, train  # imports torch
 
     source = site.policy.bundle
     if (world := _find_world(site, Pair(training.scenario, training.profile), site.job, progress, may_measure=True)) is not None:
@@ -55,6 +58,7 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             decisions=training.decisions,
             out_dir=out / TAU_NAME,
             progress=progress,
+            num_held_out=min(NUM_HELD_OUT, math.ceil(HELD_OUT_REQUESTS / scenario.num_requests)),
             learns_requests=False,
         ).bundle
     if (job := source.manifest.cost_model.job) is None:
