@@ -196,7 +196,7 @@ def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool
 
 def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, wide: bool, as_json: bool) -> None:
     """If the site's policy decides tau, compare that with the rules for tau."""
-    from drlctl.workflows.site.tau import compare_taus
+    from drlctl.workflows.site_tau import compare_taus
 
     with ProgressLine() as progress:
         folder = compare_taus(plan, num_episodes, run, ray, progress)

@@ -85,7 +85,7 @@ def command(
     from drlctl.serving.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
-    from drlctl.workflows.site.tau import train_tau
+    from drlctl.workflows.site_tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
 
     folder = _folder(out, resume=resume, overwrite=overwrite)

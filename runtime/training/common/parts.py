@@ -50,6 +50,7 @@ class _Outgoing:
     rest: deque[Send]
     """The parts that are not sent yet, and then the message."""
     moved_at_s: float
+    num_under_way: int = 0
 
 
 @dataclass(slots=True)
@@ -89,14 +90,17 @@ class Parts:
         parts = (self._part(send, transfer, number, *place) for number, place in enumerate(_places(send.payload.specs)))
         waiting = self._outgoing.setdefault(link, deque())
         waiting.append(_Outgoing(transfer, deque([*parts, replace(send, payload=NO_PAYLOAD, num_bytes=0)]), at_s))
-        return self._release(link, WINDOW_PARTS, at_s) if len(waiting) == 1 else []
+        return self._release(link, at_s) if len(waiting) == 1 else []
 
     def on_part(self, event: Received, message: TensorPart | PartTaken) -> list[Send]:
         """Store a part, or send the next one. Parts that are not the expected ones are dropped."""
         link = (event.source, event.peer)
         if isinstance(message, PartTaken):
             is_current = link in self._outgoing and self._outgoing[link][0].transfer == message.transfer
-            return self._release(link, 1, event.at_s) if is_current else []
+            if not is_current:
+                return []
+            self._outgoing[link][0].num_under_way -= 1
+            return self._release(link, event.at_s)
         if message.number == 0 and sum(map(raw_bytes, message.tensors)) <= MAX_WEIGHTS_BYTES:
             self._incoming[link] = _Incoming(message.transfer, message.tensors, event.at_s)
         incoming = self._incoming.get(link)
@@ -133,16 +137,19 @@ class Parts:
         payload = pack_weights([np.frombuffer(send.payload.frames[index], np.uint8)[place]])
         return replace(send, message=message, payload=payload, num_bytes=sealed_bytes(message, payload), sending_s=0.0)
 
-    def _release(self, link: _Link, count: int, at_s: float) -> list[Send]:
-        """The next messages of the link's first transfer."""
+    def _release(self, link: _Link, at_s: float) -> list[Send]:
+        """The next messages of the link's first transfer. The last waits for all parts, because without tensors it could overtake them."""
         current = self._outgoing[link][0]
         current.moved_at_s = at_s
-        sends = [current.rest.popleft() for _ in range(min(count, len(current.rest)))]
-        return sends if current.rest else [*sends, *self._begin_next(link, at_s)]
+        sends = [current.rest.popleft() for _ in range(min(WINDOW_PARTS - current.num_under_way, len(current.rest) - 1))]
+        current.num_under_way += len(sends)
+        if current.num_under_way:
+            return sends
+        return [current.rest.pop(), *self._begin_next(link, at_s)]
 
     def _begin_next(self, link: _Link, at_s: float) -> list[Send]:
         self._outgoing[link].popleft()
         if self._outgoing[link]:
-            return self._release(link, WINDOW_PARTS, at_s)
+            return self._release(link, at_s)
         del self._outgoing[link]
         return []

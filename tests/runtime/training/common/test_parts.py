@@ -27,12 +27,14 @@ def arrived(send: Send) -> Received:
 
 
 def carry(sender: Parts, receiver: Parts, sends: list[Send]) -> list[Received]:
-    """The whole messages that arrive."""
+    """The whole messages that arrive. Those without tensors overtake the others, as on an emulated link."""
     way = deque(sends)
     whole = []
     while way:
         assert len(way) <= 2 * WINDOW_PARTS + 1
-        event = arrived(way.popleft())
+        send = next((one for one in way if not one.payload.frames), way[0])
+        way.remove(send)
+        event = arrived(send)
         if isinstance(event.message, TensorPart | PartTaken):
             way += (receiver if isinstance(event.message, TensorPart) else sender).on_part(event, event.message)
         else:

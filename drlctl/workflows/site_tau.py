@@ -72,14 +72,16 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
 
 def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:
     """Simulate the policy with its own taus, and with those of each tuned rule, in a subfolder of the run.  None if it decides no tau."""
-    job = load_bundle(plan.bundle).manifest.cost_model.job
+    bundle = load_bundle(plan.bundle)
+    job = bundle.manifest.cost_model.job
     site = plan.site
     if job is None or (world := _find_world(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
         return None
+    save_bundle(bundle.fitted(replace(bundle.manifest.cost_model, objective=world.scenario.objective)), site.scratch / TAU_NAME)
     rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(world.scenario.fit)]
     folder, _ = evaluate_simulated(
         *world,
-        bundles=[plan.bundle],
+        bundles=[site.scratch / TAU_NAME],
         names=[*rivals, LEARNED],
         reference=rivals[0],
         num_episodes=num_episodes,
