@@ -39,6 +39,7 @@ import psutil
 from scipy import stats
 
 from drlctl.runtime.host.limits import describe_processor, usable_cores
+from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.launch import THREAD_VARIABLES
 from drlctl.serving.site.machine import NodeOptions
 from drlctl.workflows.publishing import publish
@@ -115,7 +116,7 @@ def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[st
     site = Path(os.environ["DRLCTL_MODELS"], ".sites", name)
     prepare_site(site, controller, "127.0.0.1:0")
     publish(site, [Path(model_dir)])
-    machines = {"device": NodeOptions(listen=here, http="")}
+    machines: dict[Tier, NodeOptions] = {"device": NodeOptions(listen=here, http="")}
     if name == "drlctl-http":
         machines = {"device": NodeOptions(listen=other, http=f"127.0.0.1:{port}")}
     if name == "drlctl-edge":

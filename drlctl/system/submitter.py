@@ -6,6 +6,7 @@ import os
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -146,7 +147,7 @@ class Submitter:
     """
 
     def __init__(self, address: str, keys: str | Path | None = None) -> None:
-        self._locate = lambda: address or find_device()
+        self._locate: Callable[[], str] = lambda: address or find_device()
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
         """By the name that callers give."""

@@ -89,7 +89,7 @@ def test_names_become_the_paths_of_this_node(access: TrainingAccess) -> None:
 def test_without_settings_there_are_the_projects_networks_and_digits() -> None:
     """Jobs that save state are refused."""
     assert TrainingAccess().resolve(FitJob()) == FitJob()
-    with pytest.raises(NotAllowed, match="it is not set"):
+    with pytest.raises(NotAllowed, match="if it has one"):
         TrainingAccess().resolve(FitJob(folder="x"))
 
 
