@@ -232,6 +232,7 @@ class Daemon:
         holder = router.sender
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
+            self._follow_members(router)  # a command on this host may have added the machine a moment ago
             self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
             self._follow_members(router)  # so that its peers know a new machine before it connects
             self._relay.connect(router, holder.name, peer)

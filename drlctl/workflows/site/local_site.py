@@ -120,5 +120,8 @@ def _wait_for_links(nodes: RunningNodes) -> None:
     until_s = time.monotonic() + CONNECT_S
     *_, address = nodes.addresses.values()
     with Context() as context, Session(context, address) as device:
-        while len(device.status().telemetry) < len(TIERS) and time.monotonic() < until_s:
+        while len(device.status().telemetry) < len(TIERS):
+            if time.monotonic() > until_s:
+                note(f"after {CONNECT_S:g} s, the device does not yet reach the cloud; it serves without it")
+                return
             time.sleep(LOOK_S)

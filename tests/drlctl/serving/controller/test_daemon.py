@@ -17,14 +17,15 @@ import pytest
 
 from drlctl.agents.learned.bundle import pack_bundle, save_bundle
 from drlctl.runtime.keys.keyring import Keyring, make_keys
-from drlctl.runtime.messages import ControllerReport, FitStop, Ping, Pong, Refused, StatusQuery
+from drlctl.runtime.messages import ControllerReport, FitStop, Membership, MembershipQuery, Ping, Pong, Refused, StatusQuery
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.serving.site.machine import NodeOptions
 from drlctl.serving.site.members import changing_members
 from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.workflows.site.founding import prepare_controller
+from drlctl.workflows.site.founding import prepare_controller, prepare_node
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ANSWER_LIMIT_S, Asker, DaemonProcess, asker, daemon, run_joined, until
@@ -44,6 +45,14 @@ def test_a_device_joins_and_decides_with_the_served_bundle(shared: DaemonProcess
         outcome = session.infer("digits-cnn", np.zeros((1, 1, 64, 64), np.uint8), 30.0)
         assert (outcome.status, outcome.decided_by, session.status().policy.digests) == ("ok", "policy", policies)
         until(lambda: shared.status()["decisions"] == {"policy/policy": 1})
+
+
+def test_a_machine_that_was_just_added_is_a_member(shared: DaemonProcess) -> None:
+    """On a fast host, the nodes of `drlctl up` ask before the controller's next look at its folder."""
+    for name in ("node-a", "node-b", "node-c"):
+        prepare_node(shared.site, name, "cloud", NodeOptions(), name)
+        with asker(shared.address, str(shared.site / name / "keys")) as machine:
+            assert isinstance(machine.ask(MembershipQuery(request_id=1)), Membership)
 
 
 def test_only_another_bundle_is_another_release(bundle_path: Path, tmp_path: Path) -> None:
