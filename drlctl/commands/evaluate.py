@@ -125,10 +125,10 @@ def command(
     first_bundle = bundles[0] if bundles else None
     model = model or bundled_model(first_bundle)
     if site:
-        from drlctl.workflows.comparison.on_site import evaluate_site, plan_comparison, simulate_site
+        from drlctl.workflows.comparison.on_site import choose_seeds, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
-        world = with_evaluation(found.pair.scenario, parse_seeds(seeds), requests)
+        world = with_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
         with ProgressLine() as progress:
             progress("tuning the rules", 0.0)
             plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)

@@ -114,7 +114,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
             log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
     techniques = scenario.techniques
     named = set(techniques.codecs)
-    if techniques.picture_codecs != NO_TECHNIQUES.picture_codecs:
+    if set(techniques.picture_codecs) not in (set(NO_TECHNIQUES.picture_codecs), set(PICTURE_CODECS)):
         named.update(techniques.picture_codecs)
     if unused := named - {decision.codec for decision in useful}:
         log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)

@@ -169,9 +169,11 @@ class LiveSystem:
     def _drain(self) -> None:
         """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""
         with Session(self._context, self._device.address) as device:
-            device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
-            if device.receive(DRAIN_S) is None:
-                raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
+            for _ in range(round(DRAIN_S / ANSWER_S)):  # an outage may lose the message
+                device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
+                if device.receive(ANSWER_S) is not None:
+                    return
+        raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
 
     def execute(self, decision: Decision) -> SystemStep:
         """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""

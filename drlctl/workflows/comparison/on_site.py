@@ -16,10 +16,12 @@ from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds
 from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
+from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, heuristics_among
 from drlctl.runtime.errors import InvalidInput
@@ -35,7 +37,7 @@ from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simul
 from drlctl.workflows.profiles.recorded_world import keep_world
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
 
-LIVE_EPISODE_S = 20.0
+LIVE_EPISODE_S = 12.0
 """Usual length of a live episode, in which a site has twice its load."""
 FEWEST_LIVE_REQUESTS = 10
 
@@ -54,6 +56,14 @@ class SiteComparison(NamedTuple):
     """The policy whose gains the report tells."""
 
 
+def choose_seeds(site: MeasuredSite) -> Sequence[int]:
+    """The seeds of the site's description.  By default there are enough to tell a clear gain, because its episodes are short."""
+    seeds = site.pair.scenario.evaluation.seeds
+    if seeds != EvaluationConfig().seeds:
+        return seeds
+    return range(seeds[0], seeds[0] + ENOUGH_SEEDS)
+
+
 def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None) -> SiteComparison:
     """Compare the released policy, or a bundle, with those of one tier, and with `names` or else all fast heuristics.
 
@@ -66,6 +76,7 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     subject = LEARNED
     if bundle is None and site.policy.chooser:
         subject = _find_chooser(site.policy.chooser, names)
+        site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
     all_names = sorted({*live_names, *(names or default_simulated_names(scenario))} - absent)
     heuristics_in(all_names, scenario, [LEARNED])
