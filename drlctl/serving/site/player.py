@@ -22,11 +22,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import BundleFiles, open_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import find_rule
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import at_speeds, reported_speeds
@@ -182,8 +182,8 @@ class EpisodePlayer:
         fallback = QueuePrice(catalogue)
         policy: Policy = fallback
         match order.policy:
-            case str(name) if name in HEURISTICS:
-                policy = HEURISTICS[name](decisions, catalogue)
+            case str(name) if rule := find_rule(name):
+                policy = rule(decisions, catalogue)
             case str(name) if name in self._allowed:
                 policy = _AllowedPolicy(name, ChooserProcess(self._allowed[name], decisions, catalogue, PATIENCE_S))
             case str():

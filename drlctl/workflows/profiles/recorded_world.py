@@ -36,6 +36,8 @@ LONGEST_GAP_S = 10.0
 """A pause counts as at most this long.  All queues are empty by then, and the simulator would only compute more heartbeats."""
 HOLE_S = 1.0
 """If a device was cut off between two recorded requests that are further apart, the reports of others may have been lost."""
+NUM_LATEST = 50
+"""Requests of each device that tell the deadline and the privacy limit, which the owner may have changed lately."""
 FASTEST_BYTES_PER_S = 1e11
 LONGEST_DELAY_S = 9.0
 OWN_LINK_RATIO = 2.0
@@ -75,8 +77,9 @@ def replay_arrivals(described: WorkloadConfig, devices: Sequence[Timeline], fold
     for index, device in enumerate(devices):
         lines += [f"{at_s:.4f},{index}" for at_s in (0.0, *device.gaps_s.cumsum())]
     rate_per_s = 1 / float(np.concatenate([device.gaps_s for device in devices]).mean())
-    deadline_s = median(median(request.ended.deadline_s for request in device.requests) for device in devices)
-    similarity = median_low(median_low(request.observation.max_similarity for request in device.requests) for device in devices)
+    latest = [request for device in devices for request in device.requests[-NUM_LATEST:]]
+    deadline_s = median(request.ended.deadline_s for request in latest)
+    similarity = median_low(request.observation.max_similarity for request in latest)
     return replace(
         described,
         arrivals=_write_trace(folder, "arrivals-{}.csv", "\n".join(lines).encode()),

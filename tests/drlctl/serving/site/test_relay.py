@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from drlctl.envs.live.system import LiveSystem
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.keys.keyring import Holder
-from drlctl.runtime.messages import DeviceAnswer, DeviceCall
+from drlctl.runtime.messages import DeviceAnswer, DeviceCall, EpisodeStarted
 from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.sockets import Context
 from drlctl.serving.site.calls import CallAnswerer
 from drlctl.serving.site.player import StepEpisode, pack_value
 from drlctl.serving.site.relay import Relay
@@ -77,3 +84,19 @@ def test_a_wrong_order_gets_an_error_and_the_next_an_answer(data: np.ndarray, te
     wrong, right = answer_calls((DeviceCall(request_id=0, device="pi", caller=7), data), (CALL, pack_value(None)))
     assert text in wrong.error
     assert right == ANSWER
+
+
+def test_an_episode_starts_although_an_outage_has_lost_its_first_message(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.envs.live.system.ANSWER_S", 0.05)
+    model = (load_manifest(digits_model), load_sample(digits_model, "test"))
+    with (
+        Context() as context,
+        closing(context.router()) as device,
+        LiveSystem(load_scenario("local"), device.address, "", *model) as system,
+        ThreadPoolExecutor() as pool,
+    ):
+        drained = pool.submit(system._drain)
+        received: list[Any] = []
+        until(lambda: received.extend(iter(device.recv, None)) or len(received) > 1)  # type: ignore[func-returns-value]
+        device.send(received[1][0], to_frames(EpisodeStarted(seed=0)))
+        drained.result()
