@@ -17,9 +17,9 @@ from drlctl.commands.options import (
     RayOption,
     SetOption,
     WideOption,
-    measure_site,
 )
 from drlctl.commands.report import show_run
+from drlctl.commands.site_world import measure_site
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 

@@ -5,16 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
-from drlctl.console.output import ProgressLine
 from drlctl.runtime.errors import InvalidConfig
-
-if TYPE_CHECKING:
-    from drlctl.workflows.training.measured_site import MeasuredSite
 
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
@@ -149,16 +145,6 @@ OwnPolicyOption = Annotated[
 ]
 OutOption = Annotated[Path, typer.Option("--out", help="Folder in which the run gets a folder of its own.")]
 NameOption = Annotated[str | None, typer.Option("--name", help="Name of the run's folder [default: scenario and time].")]
-
-
-def measure_site(folder: str, model: str, settings: Sequence[str] | None, *, only_connected: bool = False) -> MeasuredSite:
-    """`measured_site` with a line of progress, for the site in this folder or the default one."""
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.workflows.training.measured_site import measured_site
-
-    with ProgressLine() as progress:
-        progress("measuring the site", 0.0)
-        return measured_site(Path(folder or site_dir()), model, settings, only_connected=only_connected)
 
 
 def split_names(text: str) -> tuple[str, ...]:

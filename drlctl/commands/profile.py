@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ModelOption, ScenarioOrSiteArgument, SetOption, WideOption, measure_site
+from drlctl.commands.options import JsonOption, ModelOption, ScenarioOrSiteArgument, SetOption, WideOption
+from drlctl.commands.site_world import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:

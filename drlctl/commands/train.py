@@ -17,9 +17,9 @@ from drlctl.commands.options import (
     SetOption,
     TimestepsOption,
     as_options,
-    measure_site,
 )
 from drlctl.commands.rollout_text import follow_order
+from drlctl.commands.site_world import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:

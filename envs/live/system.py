@@ -367,8 +367,10 @@ class LiveSystem:
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged is not None:
             right = self._judged.is_right(answer, label) if answer else None
+        elif outcome.prediction is not None and label >= 0:  # the examples of a model without data have no labels
+            right = bool(outcome.prediction == label)
         else:
-            right = bool(outcome.prediction == label) if outcome.prediction is not None else None
+            right = None
         return msgspec.structs.replace(
             outcome,
             request_id=index,

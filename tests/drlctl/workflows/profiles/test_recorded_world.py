@@ -150,7 +150,8 @@ def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cl
 
 @pytest.mark.slow
 def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -> None:
-    scenario, profile = measure(tmp_path, requests_at(STEADY_S, tensor_bytes=1000))
+    one_core = [replace(one, speeds={**one.speeds, "edge": TierSpeed(Speed())}) for one in requests_at(STEADY_S, tensor_bytes=1000)]
+    scenario, profile = measure(tmp_path, one_core)
     sim = VectorSim(replace(scenario, background=with_edge_load(scenario, profile, 0.6)), profile, 8, pool_size=1)
     sim.reset(range(8))
     seen = [sim.step(np.zeros(8, np.int64)).raw.neighbours_load for _ in range(100)]

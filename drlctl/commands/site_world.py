@@ -1,0 +1,22 @@
+"""The first step of `drlctl train`, `evaluate` and `profile` with --site."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drlctl.console.output import ProgressLine
+
+if TYPE_CHECKING:
+    from drlctl.workflows.training.measured_site import MeasuredSite
+
+
+def measure_site(folder: str, model: str, settings: Sequence[str] | None, *, only_connected: bool = False) -> MeasuredSite:
+    """`measured_site` with a line of progress, for the site in this folder or the default one."""
+    from drlctl.serving.site.folder import site_dir
+    from drlctl.workflows.training.measured_site import measured_site
+
+    with ProgressLine() as progress:
+        progress("measuring the site", 0.0)
+        return measured_site(Path(folder or site_dir()), model, settings, only_connected=only_connected)
