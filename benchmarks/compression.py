@@ -8,7 +8,7 @@ This takes about half an hour on one core.
 
 from __future__ import annotations
 
-import sys
+import argparse
 import time
 from pathlib import Path
 
@@ -150,5 +150,13 @@ def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
     return found
 
 
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data")
+    parser.add_argument("out", type=Path)
+    given = parser.parse_args()
+    run(given.data, given.out)
+
+
 if __name__ == "__main__":
-    run(sys.argv[1], Path(sys.argv[2]))
+    main()

@@ -20,6 +20,7 @@ import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.features.encoder import PRIOR_INDEX
 
 LIVE = "drlctl/OffloadLive-v0"
+SCENARIO = "congested"
 HELD_OUT = (1001, 1002, 1003)
 PAUSE_S, PAUSE_STEP = 3.0, 100
 SETTINGS: dict[str, tuple[Any, dict[str, Any]]] = {
@@ -72,7 +73,7 @@ def show(name: str, played: Played) -> None:
 def pauses() -> None:
     """The queue price with and without a pause, on a workload that waits and on one that does not."""
     for waits in (True, False):
-        with gymnasium.make(LIVE, scenario="congested", waits=waits) as env:
+        with gymnasium.make(LIVE, scenario=SCENARIO, waits=waits) as env:
             for pause_s in (0.0, PAUSE_S):
                 show(f"queue price, waits={waits}, pause of {pause_s:g} s", play(env, by_queue_price, pause_s))
 
@@ -80,7 +81,7 @@ def pauses() -> None:
 def learning(name: str, timesteps: int, seed: int) -> None:
     """One algorithm before and after its training.  Random actions stand for the untrained agent."""
     algorithm, settings = SETTINGS[name]
-    with gymnasium.make(LIVE, scenario="congested") as env:
+    with gymnasium.make(LIVE, scenario=SCENARIO) as env:
         monitor = Monitor(env)
         agent = algorithm("MultiInputPolicy", monitor, seed=seed, device="cpu", **settings)
         show(f"{name}, random actions", play(env, lambda _: env.action_space.sample()))

@@ -20,6 +20,10 @@ from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine
 
+TechniqueOption = Annotated[
+    list[str] | None, typer.Option(help="Technique to measure; may be repeated. An unknown name lists them [default: all].")
+]
+
 app = typer.Typer(
     help="Compare techniques, levels, training jobs or a camera's settings.\n\n"
     "Each study prints a table, and writes its results, tables/ and report.html (extra `report`) into a run folder.",
@@ -31,9 +35,7 @@ app = typer.Typer(
 def techniques(
     scenario: ScenarioArgument = "calm",
     model: Annotated[str, typer.Option(help="Model to measure [default: the scenario's].", autocompletion=complete_model)] = "",
-    technique: Annotated[
-        list[str] | None, typer.Option("--technique", help="Technique to measure, like 'early exit'; may be repeated [default: all].")
-    ] = None,
+    technique: TechniqueOption = None,
     seeds: Annotated[str, typer.Option(help="Seeds, separated by commas; each has a block of requests [default: 6 seeds].")] = "",
     requests: Annotated[
         int | None, typer.Option(min=1, help="Requests per block and setting [default: a sixth of the scenario's evaluation].")
@@ -103,6 +105,7 @@ def levels(
 @app.command()
 def fit(
     scenario: ScenarioArgument = "calm",
+    technique: TechniqueOption = None,
     settings: SetOption = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
@@ -111,14 +114,17 @@ def fit(
 ) -> None:
     """Compare every architecture and technique of training.
 
-    Each is a job of `drlctl fit` on the same nodes, with the same network and data.  `drlctl fit --resume` continues an interrupted study.
+    Each is a job of `drlctl fit` on the same nodes, with the same network and data.  Plain federated learning always takes part.
+    `drlctl fit --resume` continues an interrupted study.
     """
-    from drlctl.experiments.studies.fit.variants import every_variant
+    from drlctl.experiments.studies.fit.variants import choose_variants
     from drlctl.workflows.jobs import fitting
 
     refuse_beside("--set", "each architecture and technique has its own settings", keys_below(settings or (), NOT_TO_COMPARE))
     chosen = load_job_scenario(scenario, settings or ())
-    run_and_show(partial(fitting.fit, chosen, every_variant(chosen.fit), root=out, run_name=name), wide=wide, as_json=as_json)
+    run_and_show(
+        partial(fitting.fit, chosen, choose_variants(chosen.fit, technique or ()), root=out, run_name=name), wide=wide, as_json=as_json
+    )
 
 
 @app.command()

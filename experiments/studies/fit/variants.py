@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
+from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.messages import (
     MIN_HIDDEN,
     AirSpec,
@@ -37,6 +39,15 @@ RATIOS_DB = (-30.0, -20.0, -10.0, 10.0)
 
 EDGES_BETWEEN = ("hierarchical", "split")
 """Architectures that need a cloud server."""
+
+
+def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
+    """Plain federated learning and the variants with these names; all without a name.  Raises InvalidInput for an unknown one."""
+    known = {job.name: job for job in every_variant(base)}
+    for name in names:
+        if name not in known:
+            raise InvalidInput(unknown_name("technique for this job", name, known))
+    return [job for name, job in known.items() if not names or name in ("federated", *names)]
 
 
 def every_variant(base: FitJob) -> tuple[FitJob, ...]:

@@ -1,0 +1,194 @@
+"""Each benchmark runs at a tiny size, so that a change of the product cannot break it unnoticed.  No figure is judged."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer.main
+from msgspec.structs import replace
+
+from benchmarks.__main__ import descriptions
+from benchmarks.network import why_impossible
+from drlctl.cli import app
+from drlctl.envs.make import resolve
+from drlctl.runtime.models.datasets import load_dataset
+from tests.envs.jobs import with_job
+from tests.envs.simulation.compiled import test_job
+from tests.runtime.models.building.test_combined import BODY, SIGNATURE, add, colours
+from tests.runtime.models.onnx_files import EYE
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+TINY = """extends = "calm"
+name = "tiny"
+workload = { num_requests = 6, rate_per_s = 40.0, burst_rate_per_s = 40.0 }
+training = { timesteps = 96, num_envs = 4 }
+evaluation.num_requests = 6
+"""
+RUN_ELSEWHERE = {
+    "many_devices": "drlctl/serving/controller/test_many_devices.py",
+    "onnx_operators": "conformance/test_onnx_operators.py",
+    "replay": "benchmarks/test_replay.py",
+    "train_generalist": "agents/heuristics/test_generalist.py",
+}
+ONLY_STARTED = ("exact_answers", "fit_speakers", "joining", "links", "loadgen", "peers", "real_models", "releases", "shops", "two_models")
+"""These need downloads, other makers' programs or root, and take minutes at any size."""
+OTHER_PROGRAMS: set[str] = set()
+"""The options that they give to other programs than drlctl."""
+
+Run = Callable[..., str]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Runs a benchmark's `main` with a command line and with other values of its constants, and returns what it prints."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    Path("tiny.toml").write_text(TINY, encoding="utf-8")
+
+    def run_main(line: str, *arguments: object, **constants: object) -> str:
+        module = importlib.import_module(f"benchmarks.{line.split(maxsplit=1)[0]}")
+        for name, value in constants.items():
+            monkeypatch.setattr(module, name, value)
+        monkeypatch.setattr(sys, "argv", line.split())
+        module.main(*arguments)
+        return capsys.readouterr().out
+
+    return run_main
+
+
+def test_every_benchmark_has_a_test() -> None:
+    here = {name for name in descriptions() if f"test_{name}" in globals()}
+    assert {*here, *RUN_ELSEWHERE, *ONLY_STARTED} == set(descriptions())
+    for name, file in RUN_ELSEWHERE.items():
+        assert re.search(rf"from benchmarks(\.| import ){name}", (ROOT / "tests" / file).read_text(encoding="utf-8"))
+
+
+def list_options(command: Any) -> set[str]:
+    own = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+    return own.union(*map(list_options, getattr(command, "commands", {}).values()))
+
+
+@pytest.mark.parametrize("name", ONLY_STARTED)
+def test_a_large_benchmark_starts_and_names_options_that_exist(name: str, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
+    try:
+        with pytest.raises(SystemExit, match=r"^0$"):
+            run(f"{name} --help")
+    except ModuleNotFoundError as exc:
+        assert not str(exc.name).startswith(("drlctl", "benchmarks"))  # noqa: PT017
+        pytest.skip(f"needs {exc.name}")
+    option = re.compile(r"(?<![\w-])--[a-z][\w-]+")
+    own = option.findall(capsys.readouterr().out)
+    tree = ast.parse((ROOT / "benchmarks" / f"{name}.py").read_bytes())
+    texts = " ".join(str(node.value) for node in ast.walk(tree) if isinstance(node, ast.Constant))
+    assert not set(option.findall(texts)) - {*own, *list_options(typer.main.get_command(app)), *OTHER_PROGRAMS}
+
+
+def test_baselines(run: Run) -> None:
+    assert "best fixed in hindsight" in run("baselines tiny.toml --seeds 1 --episodes 2")
+
+
+def test_cascade(run: Run) -> None:
+    """The exits of the shipped model take the place of a task's models."""
+    settings = '--set workload.num_requests=6 --set evaluation.num_requests=6 --set techniques.codecs=["identity"]'
+    assert run(f"cascade grocery --episodes 2 {settings}").count("the same, or the cascade") == 3
+
+
+def test_codecs(run: Run, digits_model: Path) -> None:
+    assert "int8+zstd" in run("codecs", 1)
+
+
+@pytest.mark.filterwarnings("default")
+def test_compression(run: Run) -> None:
+    from benchmarks.compression import FIT
+
+    digits = load_dataset("digits")
+    few = replace(digits, splits={name: part.rows(slice(8)) for name, part in digits.splits.items()})
+    printed = run("compression digits out", load_dataset=lambda _: few, FIT=replace(FIT, epochs=1, batch_size=2), FORMS={})
+    assert "int8  test accuracy" in printed
+
+
+def test_daemon(run: Run) -> None:
+    assert "class, in its own process" in run("daemon", ROUNDS=2, REPEATS=2)
+
+
+@pytest.mark.live
+def test_fit_kills(run: Run) -> None:
+    """tests/runtime/training/test_live_fit.py kills nodes, which takes long."""
+    from benchmarks.fit_kills import JOB
+
+    job = replace(JOB, rounds=1, data=replace(JOB.data, num_clients=2))
+    assert "federated" in run("fit_kills", JOB=job, KILLS={}, ARCHITECTURES=("federated",))
+
+
+def test_fleets(run: Run) -> None:
+    assert "generalist" in run("fleets tiny.toml --devices 2 --episodes 2")
+
+
+def test_generalist(run: Run) -> None:
+    Path("net.csv").write_text("tier,block,seconds,bytes\n,0,,1000\ndevice,1,0.1,8\nedge,1,0.02,8\n")
+    Path("traces.jsonl").write_text(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}))
+    assert "| mean |" in run("generalist net.csv traces.jsonl", SCENARIOS=("tiny.toml",), NUM_EPISODES=4)
+
+
+def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
+    add(tmp_path, "net", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE[::-1])
+    assert "fp32" in run("int8_accuracy net colours")
+
+
+@pytest.mark.live
+def test_isolation(run: Run) -> None:
+    from benchmarks.isolation import FAIR
+
+    assert "500%" in run("isolation", PLAY_S=0.2, QUIET_LOADS=(0.3,), NOISY_LOADS=(5,), QUEUES={"fair": FAIR})
+
+
+def test_keys(run: Run) -> None:
+    assert "1 MB" in run("keys", ROUNDS=1, REPEATS=1)
+
+
+@pytest.mark.timed
+def test_live_learning(run: Run) -> None:
+    assert "dqn, after" in run("live_learning --only dqn --timesteps 8", SCENARIO="tiny.toml", HELD_OUT=(1,))
+
+
+@pytest.mark.timed
+def test_overhead(run: Run) -> None:
+    assert "fp32 x2 d2-e5" in run("overhead", ROUNDS=1, REPEATS=2)
+
+
+@pytest.mark.timed
+def test_routes(run: Run) -> None:
+    assert "| price | 6 |" in run("routes tiny.toml --set topology.edges.rack.cores=1 --routing price")
+
+
+def test_sim_speed(run: Run) -> None:
+    assert "event-driven simulator" in run("sim_speed", 2, "tiny.toml", NUM_EPISODES=1, FLEET=2)
+
+
+def test_tau(run: Run) -> None:
+    world = with_job(*resolve("tiny.toml", None), test_job.JOB)
+    assert "threshold tau" in run("tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: world)
+
+
+def test_tcp() -> None:
+    if reason := why_impossible():
+        pytest.skip(reason)
+    code = "from benchmarks import tcp; tcp.CASES = tcp.CASES[:1]; tcp.NUM_PAYLOADS = 4; tcp.MEAN_PAUSE_S = 0.01; tcp.main()"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "150 kB" in done.stdout, done.stderr
+
+
+def test_unmeasured(run: Run, digits_model: Path) -> None:
+    assert "| all | 2 |" in run(f"unmeasured {digits_model} --worlds 2", NUM_EPISODES=1, PICTURE_CODECS=(), GROUPS={"all": lambda _: True})
