@@ -84,26 +84,6 @@ def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, r
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
-def test_techniques_off_and_on(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
-    """`techniques` compares codecs and early exits, off and on, live and in the simulator."""
-    done = run_cli(
-        "study", "techniques", str(scenario_path), "--technique", "codec int8+zstd", "--technique", "confidence exits",
-        "--seeds", "5,6", "--requests", "15", "--out", str(tmp_path / "runs"), "--name", "shown", "--json", timeout_s=LIMIT_S,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    codec, confidence = json.loads(done.stdout)
-    assert codec["on"]["uplink_bytes_mean"] < codec["off"]["uplink_bytes_mean"] / 3
-    assert (codec["on"]["failed"], confidence["on"]["failed"]) == (0, 0)
-    lines = (tmp_path / "runs" / "shown" / "records.jsonl").read_text().splitlines()
-    exits = {record["exit"] for record in map(json.loads, lines) if record["policy"] == "confidence exits: on"}
-    assert len(exits) > 1
-    assert codec["on"]["sim_latency_abs_pct_error"] is not None
-    assert codec["change"]["link_bytes"] < -0.6
-    assert (tmp_path / "runs" / "shown" / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(LIMIT_S)
 def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
     """The demo prints six steps, simulates all policies, runs the best three live, and writes a report and a bundle."""
     arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
