@@ -102,7 +102,7 @@ def test_baselines(run: Run) -> None:
 
 def test_cascade(run: Run) -> None:
     """The exits of the shipped model take the place of a task's models."""
-    settings = '--set workload.num_requests=6 --set evaluation.num_requests=6 --set techniques.codecs=["identity"] --set techniques.picture_codecs=[]'
+    settings = "--set workload.num_requests=6 --set evaluation.num_requests=6 --set techniques.picture_codecs=[]"
     assert run(f"cascade grocery --episodes 2 {settings}").count("the same, or the cascade") == 3
 
 
@@ -162,7 +162,10 @@ def test_keys(run: Run) -> None:
 
 @pytest.mark.timed
 def test_live_learning(run: Run) -> None:
-    assert "dqn, after" in run("live_learning --only dqn --timesteps 8", SCENARIO="tiny.toml", HELD_OUT=(1,))
+    from stable_baselines3 import DQN
+
+    short = {"dqn": (DQN, {"buffer_size": 16, "learning_starts": 4})}
+    assert "dqn, after 8 steps" in run("live_learning --only dqn --timesteps 8", SETTINGS=short, SCENARIO="tiny.toml", HELD_OUT=(1,))
 
 
 @pytest.mark.timed
