@@ -21,7 +21,7 @@ class Federated:
             ClientTrainer(Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0), lambda *_: None)
             for index in range(job.data.num_clients)
         ]
-        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0), lambda *_: None)
+        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0))
         assert self._server.prepared.weights is not None
         self._weights: np.ndarray = self._server.prepared.weights
         self._num_rounds = 0
