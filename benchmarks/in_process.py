@@ -10,18 +10,20 @@ from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.workflows.jobs.fit_checks import resolve_job
 
 
 class Federated:
     """The server and all clients of a federated job."""
 
     def __init__(self, job: FitJob) -> None:
+        job, start = resolve_job(job)
         self._job = job
         self._clients = [
             ClientTrainer(Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0), lambda *_: None)
             for index in range(job.data.num_clients)
         ]
-        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0))
+        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0, start=pack(start)))
         assert self._server.prepared.weights is not None
         self._weights: np.ndarray = self._server.prepared.weights
         self._num_rounds = 0

@@ -19,9 +19,11 @@ import typer.main
 from msgspec.structs import replace
 
 from benchmarks.__main__ import descriptions
+from benchmarks.in_process import Federated
 from benchmarks.network import why_impossible
 from drlctl.cli import app
 from drlctl.envs.make import resolve
+from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
 from tests.envs.simulation.compiled import test_job
@@ -187,6 +189,13 @@ def test_sim_speed(run: Run) -> None:
 def test_tau(run: Run) -> None:
     world = with_job(*resolve("tiny.toml", None), test_job.JOB)
     assert "threshold tau" in run("tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: world)
+
+
+def test_the_real_training_of_tau_learns() -> None:
+    job = Federated(FitJob(data=DataSpec(num_clients=2, partition="iid")))
+    before = job.test_loss()
+    job.advance(20, compare=False)
+    assert job.test_loss() < before
 
 
 def test_tcp() -> None:
