@@ -237,7 +237,7 @@ class NodeMachine:
 
     @property
     def next_tick_at_s(self) -> float:
-        """When a Tick is due: for a deadline, a batch that waits for more jobs, a download, training or a ping."""
+        """When a Tick is due: for a deadline, a batch that waits for more jobs, training or a ping."""
         due_s = min(self.pipeline.next_deadline_s, self.scheduler.next_start_at_s, self.training.next_tick_at_s)
         for peer in self.peers.active:
             due_s = min(due_s, peer.connection.next_tick_at_s)

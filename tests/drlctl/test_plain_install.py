@@ -55,9 +55,9 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     file = write(tmp_path, f"(float[1,3,16,16] image) => (float[1,3] y) {{ {body} }}", same=EYE[:, :, None, None], order=EYE[::-1])
     pictures = paint(tmp_path, blue="blue", green="lime", red="red")
     added = json.loads(output("models", "add", str(file), "--data", pictures, "--json"))
-    assert list(added["variants"]) == ["fp32", "int8"]
+    assert list(added["variants"]) == ["fp32"]
     assert added["variants"]["fp32"]["accuracy"] == [1.0]
-    assert "variant int8" in output("models", "show", "net")
+    assert "no layer gains time" in output("models", "show", "net")
     assert added["version"] in output("models", "list", "--wide")
     with up(tmp_path, "calm", "--model", "net"):
         answer = json.loads(output("infer", f"{pictures}/red/0.png", "--deadline", "30", "--json"))

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.own_policies import find_rule
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import read_json, write_json
@@ -73,7 +73,7 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
         policy = releases.policy(release, job.model)
         if policy.cost_model.job is not None and not policy.chooser:
             return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-        if policy.chooser not in ("", *HEURISTICS):  # an own class may decide tau
+        if policy.chooser and find_rule(policy.chooser) is None:  # an own class may decide tau
             return job
     if is_wanted:
         raise InvalidConfig(NOBODY_DECIDES)

@@ -1,6 +1,6 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
-A node with keys takes only a release that it has signed itself, or a trainer.
+A node with keys takes only a release that it has signed itself, or its controller.
 """
 
 from __future__ import annotations

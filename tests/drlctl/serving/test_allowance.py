@@ -175,3 +175,9 @@ def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, vari
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
     assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)
+
+
+@pytest.mark.parametrize("changes", [{"dataset": "/home/ada/photos"}, {"models": ("small", "large")}])
+def test_models_that_an_earlier_drlctl_trained_or_combined_have_no_evidence(changes: dict[str, object]) -> None:
+    assert replace(OWN, lossy_choices=None).evidence is None
+    assert replace(OWN, lossy_choices=None, **changes).evidence == {}
