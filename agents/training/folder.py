@@ -118,6 +118,7 @@ class TrainingFolder:
         code = {  # a pickle names code by its module, which another version of drlctl may not have
             "policy_class": agent.policy_class,
             "policy_kwargs": agent.policy_kwargs,
+            "action_space": agent.action_space,
             "learning_rate": agent.learning_rate,
             "lr_schedule": agent.lr_schedule,
         }

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.serving.choosers import Chooser
+from drlctl.serving.controller.holdings import GATHER_S
 from tests.drlctl.serving.world import digest_of, released, rule_bundle, supervised, true_model
 
 pytestmark = pytest.mark.slow
@@ -28,6 +29,7 @@ def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
     supervisor, world = supervised()
     before, candidate = supervisor.loaded, released(rule_bundle(), chooser="greedy")
     world.hidden_joules = lambda origin: 5.0 if origin.digest == digest_of(candidate) else 0.0
+    supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
     supervisor.offer(candidate)
     assert any(each.energy_joules for each in world.run(20))
     assert "rolled back" in supervisor.view.news
@@ -38,6 +40,7 @@ def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
 def test_a_candidate_does_not_pass_by_the_good_decisions_of_its_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Chooser, "decide", lambda *_: 1 / 0)
     supervisor, world = supervised()
+    supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
     supervisor.offer(released(rule_bundle(), chooser="greedy"))
     world.run(20)
     assert "rolled back: its policy fails" in supervisor.view.news
