@@ -14,14 +14,16 @@ import pytest
 import tomli_w
 
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
+from drlctl.envs.live.training_job import job_access
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import FitJob
+from drlctl.runtime.messages import FitJob, NetworkSpec
 from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.training.access import TrainingAccess
+from drlctl.runtime.training.model import job_of_model
 from tests.agents.bundles import make_bundle
 
 TRAP = "trap:network"
@@ -47,13 +49,6 @@ def with_trap(value: Any) -> Iterator[Any]:
         yield from ([changed, *value[1:]] for changed in with_trap(value[0]))
 
 
-def build_networks(job: FitJob) -> None:
-    """Import the factories of an accepted job, as training does."""
-    for spec in (job.network, job.transfer.network if job.transfer is not None else None):
-        if spec is not None:
-            find_factory(spec.factory)
-
-
 JOB = FitJob(name="j", folder="state")
 
 
@@ -61,21 +56,30 @@ JOB = FitJob(name="j", folder="state")
 def test_a_scenario(tmp_path: Path) -> None:
     """Whichever of its strings names the module."""
     path, job = tmp_path / "mine.toml", {key: value for key, value in msgspec.to_builtins(JOB).items() if value is not None}
-    job["transfer"] = {key: value for key, value in job["transfer"].items() if value is not None}
     job = {key: value for key, value in job.items() if key != "privacy"}
     path.write_text(tomli_w.dumps({"name": "mine", "fit": job}))
     load_scenario(path, [str(tmp_path)])
     for changed in with_trap({"name": "mine", "model": "digits-cnn", "fit": job}):
         path.write_text(tomli_w.dumps(changed))
         with contextlib.suppress(DrlctlError):
-            build_networks(load_scenario(path).fit)
+            find_factory(job_of_model(load_scenario(path).fit)[0].network.factory)
+
+
+@pytest.mark.slow
+def test_a_scenario_whose_job_claims_to_be_resolved() -> None:
+    """The model names the network, and nodes get no permission for another."""
+    resolved, _ = job_of_model(JOB)
+    for model in ("", JOB.model_name):
+        job = msgspec.structs.replace(resolved, model=model, network=NetworkSpec(factory=TRAP))
+        assert job_of_model(job)[0].network == resolved.network
+        assert TRAP not in job_access(load_scenario("local").of_fit(job)).networks
 
 
 def test_a_training_job(tmp_path: Path) -> None:
     """On a node whose operator has allowed nothing."""
     for changed in with_trap(msgspec.to_builtins(JOB)):
         with contextlib.suppress(DrlctlError, msgspec.ValidationError):
-            build_networks(TrainingAccess(state_dir=str(tmp_path)).resolve(msgspec.convert(changed, FitJob)))
+            find_factory(TrainingAccess(state_dir=str(tmp_path)).resolve(msgspec.convert(changed, FitJob)).network.factory)
 
 
 def test_a_model_folder(digits_model: Path, tmp_path: Path) -> None:

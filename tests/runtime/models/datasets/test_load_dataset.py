@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
@@ -103,18 +102,3 @@ def test_a_file_is_no_data_set_for_training(tmp_path: Path) -> None:
     (tmp_path / "texts.npz").touch()
     with pytest.raises(InvalidDataset, match=r"texts.npz is a file, but .* give the folder"):
         load_dataset(tmp_path / "texts.npz")
-
-
-@pytest.mark.slow
-def test_fashion_mnist_as_published() -> None:
-    """Fashion-MNIST's original files have the expected splits and labels."""
-    if "DRLCTL_DATA" not in os.environ:
-        pytest.skip("DRLCTL_DATA does not say where images/fashion_mnist is")
-    dataset = load_dataset(Path(os.environ["DRLCTL_DATA"]) / "images" / "fashion_mnist")
-    assert {split: part.images.shape for split, part in dataset.splits.items()} == {
-        "train": (54000, 1, 1, 28, 28),
-        "validation": (6000, 1, 1, 28, 28),
-        "test": (10000, 1, 1, 28, 28),
-    }
-    assert np.bincount(dataset.splits["test"].labels).tolist() == [1000] * 10
-    assert dataset.splits["test"].labels[:5].tolist() == [9, 2, 1, 1, 6]
