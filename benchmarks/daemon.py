@@ -90,7 +90,7 @@ def main() -> None:
     print(f"One decision among {catalogue.num_decisions} candidates")
     for name, times_s in rounds.items():
         show(name, times_s)
-    (child,) = psutil.Process().children()
+    child = max(psutil.Process().children(), key=psutil.Process.create_time)
     print(f"resident memory of the class's process: {child.memory_info().rss / 1e6:.0f} MB")
 
 

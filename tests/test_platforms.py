@@ -138,7 +138,7 @@ def test_a_policy_is_trained_and_loaded(python: Python, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["up calm", "node --tier cloud", "demo"])
+@pytest.mark.parametrize("command", ["up calm", "init digits-cnn", "serve", "demo"])
 def test_nodes_say_what_they_need(python: Python, command: str) -> None:
     done = python("-m", "drlctl", *command.split(), exit_code=InvalidConfig.exit_code)
     assert done.stderr.count("need Linux or macOS") == 1

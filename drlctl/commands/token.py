@@ -13,7 +13,7 @@ from drlctl.console.output import note, print_json, print_table
 
 VALID_HOURS = 24.0
 
-app = typer.Typer(help="Make, list and revoke the tokens with which machines and people join.", no_args_is_help=True)
+app = typer.Typer(help="Make, list and revoke tokens for machines and people.", no_args_is_help=True)
 
 
 def print_join_line(token: str) -> None:
@@ -51,7 +51,7 @@ def new_command(
 
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
-    """Show the tokens, until a week after they have expired, and those of all people."""
+    """Show the tokens.  Those of machines are forgotten a week after they have expired."""
     from drlctl.serving.site.folder import site_dir
     from drlctl.serving.site.members import read_members, time_text
 

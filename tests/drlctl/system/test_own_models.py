@@ -108,7 +108,7 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         models[""] = stale
         assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
         assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
-    difference = f"has version {before.version} of net, expected {after.version}; copy"
+    difference = f"has version {before.version} of net, expected {after.version};"
     assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
 
 
