@@ -68,7 +68,7 @@ def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, r
     )  # fmt: skip
     assert set(summary["policies"]) == {"learned", "greedy", "edge-only"}
     assert summary["failures"] == []
-    assert summary["policies"]["learned"]["decided_by"] == {"controller": 15}
+    assert summary["policies"]["learned"]["decided_by"] == {"policy": 15}
     run_path = tmp_path / "runs" / "one"
     assert (run_path / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
     assert {path.suffix for path in (run_path / "plots").glob("cost.*")} == {".pdf", ".png", ".svg"}
@@ -97,7 +97,7 @@ def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> No
     assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 15)
     cheapest = [name for name in simulated["policies"] if name != "learned"][:2]
     assert live["policies"].keys() == simulated["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
-    assert live["policies"]["learned"]["decided_by"] == {"controller": 15}
+    assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
     assert "LIVE check" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()
