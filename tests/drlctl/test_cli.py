@@ -266,8 +266,8 @@ def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT) as process:
         writer = pipe.open("w")  # opens when the command reads the scenario, which then blocks
         process.send_signal(signal.SIGINT)
+        writer.close()  # Python handles a signal that arrives just before a read only when that read ends
         _, stderr = process.communicate(timeout=30)
-        writer.close()
     assert process.returncode == 130
     assert stderr.decode().strip() == "interrupted"
 
@@ -280,8 +280,8 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT) as process:
         writer = pipe.open("w")
         process.send_signal(signal.SIGTERM)
+        writer.close()  # Python handles a signal that arrives just before a read only when that read ends
         _, stderr = process.communicate(timeout=30)
-        writer.close()
     assert process.returncode == 143
     assert stderr.decode().strip() == "ended by SIGTERM"
 
