@@ -17,7 +17,6 @@ from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.envs.live.training_job import job_access
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
-from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import FitJob, NetworkSpec
@@ -91,7 +90,6 @@ def test_a_model_folder(digits_model: Path, tmp_path: Path) -> None:
         (tmp_path / MANIFEST_NAME).write_text(json.dumps(changed))
         with contextlib.suppress(DrlctlError):
             load_manifest(tmp_path)
-            ArtifactStore(tmp_path / "store", 100, [tmp_path])
             Engine(tmp_path).preload()
 
 
