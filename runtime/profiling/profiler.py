@@ -1,4 +1,4 @@
-"""What the simulators need beyond a reference profile: leakage, batches, and the look-ups of caches and filters."""
+"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups of caches and filters."""
 
 from __future__ import annotations
 
