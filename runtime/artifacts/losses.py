@@ -76,7 +76,8 @@ class Allowance(msgspec.Struct, frozen=True):
         An owner who combines models into a task has thereby named its exits, which are the smaller models.
         """
         evidence = model.evidence
-        if self.share == 1 or (evidence is None and self.share is None and not self.techniques):
+        is_shipped = evidence is None and not model.models  # no task comes with drlctl, and an earlier drlctl kept no evidence for one
+        if self.share == 1 or (is_shipped and self.share is None and not self.techniques):
             return True
         used = find_techniques(model, decision)
         leaves_if_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1

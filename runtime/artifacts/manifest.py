@@ -200,7 +200,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def evidence(self) -> dict[str, Evidence] | None:
         """As in `JudgedModel`. A user's model that an earlier drlctl built has no evidence, so it is served exactly."""
         has_own_data = "/" in self.dataset or "\\" in self.dataset  # a built-in data set has a name, and a user's has a path
-        if self.lossy_choices is None and (self.own_inputs or self.models or has_own_data):
+        if self.lossy_choices is None and (self.own_inputs or has_own_data):
             return {}
         return self.lossy_choices
 

@@ -27,6 +27,7 @@ from drlctl.serving.site.machine import read_machine
 from drlctl.serving.site.releases import ReleaseFolder
 from drlctl.workflows.site import founding
 from drlctl.workflows.site.joined_node import node_config
+from tests.envs.profiles import make_task_profile
 from tests.runtime.protocol_helpers import (
     decision,
     make_device,
@@ -178,6 +179,14 @@ def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, vari
 
 
 @pytest.mark.parametrize("changes", [{"dataset": "/home/ada/photos"}, {"models": ("small", "large")}])
-def test_models_that_an_earlier_drlctl_trained_or_combined_have_no_evidence(changes: dict[str, object]) -> None:
-    assert replace(OWN, lossy_choices=None).evidence is None
-    assert replace(OWN, lossy_choices=None, **changes).evidence == {}
+def test_models_that_an_earlier_drlctl_trained_or_combined_are_exact(changes: dict[str, object]) -> None:
+    shipped = replace(OWN, lossy_choices=None)
+    assert Allowance().allows(shipped, INT8)
+    assert not Allowance().allows(replace(shipped, **changes), INT8)
+
+
+def test_the_earlier_profile_of_a_task_has_no_choice_that_its_device_refuses() -> None:
+    scenario = scenario_of(['techniques.picture_codecs=["webp30"]'])
+    profile = make_task_profile(scenario)
+    assert profile.evidence is None
+    assert {choice.codec for choice in allowed_decisions(profile, scenario)} == {"identity"}

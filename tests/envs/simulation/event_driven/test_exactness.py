@@ -125,7 +125,7 @@ def test_it_is_exact_with_picture_files() -> None:
 def test_it_is_exact_with_a_task() -> None:
     """Both simulators give the same results for each model and for cascades, also if those are late or lose their edge."""
     techniques = Techniques(picture_codecs=("webp30",), early_exit=True)
-    patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S)
+    patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S, workload__allow_lossy=("webp30",))
     profile = make_task_profile(patient)
     decisions = valid_decisions(profile, techniques)
     check(patient, profile, decisions, unlike=FUTURE)
