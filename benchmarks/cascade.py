@@ -16,7 +16,7 @@ from drlctl.agents.heuristics.one_tier import one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import Policy
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.experiments.results.difference import difference
 from drlctl.experiments.running.evaluate import for_evaluation
@@ -40,7 +40,7 @@ def objectives(scenario: Scenario) -> dict[str, Scenario]:
 
 def tuned(scenario: Scenario, profile: Profile, *, cascade: bool) -> QueuePrice:
     chosen = replace(scenario, techniques=replace(scenario.techniques, early_exit=cascade))
-    return QueuePrice(catalogued(with_queue_factors(chosen, profile), profile))
+    return QueuePrice(build_catalogue_costs(with_queue_factors(chosen, profile), profile))
 
 
 def main() -> None:

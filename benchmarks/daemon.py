@@ -19,11 +19,11 @@ from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
+from drlctl.policy.choosers import Chooser, ChooserProcess
+from drlctl.policy.device_policy import RunningPolicy
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import LinkView, NodeView, Observation
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.serving.choosers import Chooser, ChooserProcess
-from drlctl.serving.device_policy import RunningPolicy
-from drlctl.serving.model_policy import ModelPolicy
 
 ROUNDS, REPEATS = 20, 200
 HIDDEN_SIZE = 48

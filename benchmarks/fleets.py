@@ -27,7 +27,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.pairing import Pair
@@ -78,7 +78,7 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> dict[str, Sequence[Policy]]:
     """The tuned rule first."""
     known = with_queue_factors(scenario, profile)
-    model = catalogued(known, profile)
+    model = build_catalogue_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
         "greedy": [Greedy(model)],
@@ -99,7 +99,7 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.episodes_like(200)))
     began_at_s = time.process_time()
     if given.routings:
-        policy = make_generalist(catalogued(scenario, profile))
+        policy = make_generalist(build_catalogue_costs(scenario, profile))
         routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
         results: Mapping[str, Results] = {
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()

@@ -27,6 +27,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from benchmarks.daemon import busy_observation
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.model import CostModel
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.local_site import find_free_port
+from drlctl.policy.generalist import generalist_for
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.release import Release, read_release
 from drlctl.runtime.host.limits import allow_open_files
@@ -38,12 +42,8 @@ from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer
-from drlctl.serving.generalist import generalist_for
-from drlctl.serving.model_policy import ModelPolicy
-from drlctl.serving.site.members import changing_members
-from drlctl.serving.site.releases import ReleaseFolder, Way, site_key
-from drlctl.workflows.site.founding import prepare_site
-from drlctl.workflows.site.local_site import find_free_port
+from drlctl.site.members import changing_members
+from drlctl.site.releases import ReleaseFolder, RolloutMode, site_key
 
 NUM_SLOW, SLOWDOWN = 20, 5.0
 DEVICES_IN_CONTEXT = 500
@@ -209,12 +209,12 @@ class Steps:
             sys.exit(f"that has not happened within {LIMIT_S:g} s")
 
 
-def release(site: Path, bundle: Bundle, way: Way) -> int:
+def release(site: Path, bundle: Bundle, mode: RolloutMode) -> int:
     """Order a release without models, and return its number."""
     folder = ReleaseFolder(site)
     with folder.writing():
         policies = {bundle.manifest.cost_model.model: folder.add_policy(ModelPolicy(bundle))}
-        return folder.order(folder.add(Release(number=1, models=(), policies=policies), site_key(site)).release.number, way).number
+        return folder.order(folder.add(Release(number=1, models=(), policies=policies), site_key(site)).release.number, mode).number
 
 
 def main() -> None:
@@ -251,12 +251,12 @@ def main() -> None:
         measure(
             Steps(controller, read_token(site / "keys"), devices, options.period),
             devices,
-            lambda way: release(site, second, way),
+            lambda mode: release(site, second, way),
             options.stay,
         )
 
 
-def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[Way], int], stay_s: float) -> None:
+def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[RolloutMode], int], stay_s: float) -> None:
     """Each step ends when the controller's metrics, or the devices, show that it has reached all."""
     print(f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'unread':>8}")
     steps.run(

@@ -20,14 +20,14 @@ from typing import Any
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.scenario import load_scenario
+from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.publishing import publish
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.model_policy import ModelPolicy
-from drlctl.serving.site.members import has_members
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import new_token, prepare_site
+from drlctl.site.members import has_members
 
 UNSHARE = ("unshare", "--map-root-user", "--net")
 PREFIXES = {4: "10.23.{}.{}", 6: "fd23:{}::{}"}
@@ -187,7 +187,7 @@ class Site:
 
     def release(self, bundle: Bundle) -> str:
         """Order a policy without a trial, and return its digest."""
-        release, _ = publish(self.folder, policies=[ModelPolicy(bundle)], way="direct")
+        release, _ = publish(self.folder, policies=[ModelPolicy(bundle)], mode="direct")
         return release.policies[bundle.manifest.cost_model.model].digest
 
     def start_node(self, tier: Tier) -> None:

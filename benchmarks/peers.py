@@ -38,12 +38,12 @@ import numpy as np
 import psutil
 from scipy import stats
 
+from drlctl.operate.founding import prepare_node, prepare_site
+from drlctl.operate.publishing import publish
 from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.launch import THREAD_VARIABLES
-from drlctl.serving.site.machine import NodeOptions
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import prepare_node, prepare_site
+from drlctl.site.machine import NodeOptions
 
 PROGRAMS = str(Path(__file__).with_name("peer_programs.py"))
 DRLCTL = (sys.executable, "-m", "drlctl")

@@ -29,9 +29,9 @@ import numpy as np
 import onnxruntime
 from PIL import Image
 
+from drlctl.client.client import Client
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import Topology
-from drlctl.system.client import Client
 
 DRLCTL = (sys.executable, "-m", "drlctl")
 NUM_EXAMPLES = 4

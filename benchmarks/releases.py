@@ -30,18 +30,18 @@ import onnx
 import onnxruntime as ort
 
 from drlctl import AsyncClient
+from drlctl.operate.founding import prepare_node, prepare_site
+from drlctl.operate.local_site import find_free_port
+from drlctl.operate.publishing import publish
+from drlctl.operate.status import Questions, SystemStatus
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.keys.identity import with_key
 from drlctl.runtime.messages import ControllerReport, StatusReport, Tier
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.site.machine import NodeOptions, own_key
-from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.system.status import Questions, SystemStatus
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import prepare_node, prepare_site
-from drlctl.workflows.site.local_site import find_free_port
+from drlctl.site.machine import NodeOptions, own_key
+from drlctl.site.releases import ReleaseFolder
 
 RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
 NODES: dict[str, Tier] = {"cloud": "cloud", "edge": "edge", "device": "device", "other": "device"}
@@ -266,7 +266,7 @@ def roll_with_damage(site: Site, present: Version, new: Version) -> None:
     print("the edge has started with a damaged file, and has fetched it again")
 
     def publish_damaged() -> None:
-        publish(site.site, [new.folder], way="direct")
+        publish(site.site, [new.folder], mode="direct")
         damage(site.site / "files", new)
 
     site.kill("controller", publish_damaged)

@@ -20,7 +20,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.generalist import make_generalist
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.objective import cost
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -57,7 +57,7 @@ def live_episode(scenario: Scenario, profile: Profile, killed: str, seed: int) -
         for timer in (kill, threading.Timer(duration_s / 2, nodes.restart, [SPARE])):
             timer.start()
             stack.callback(timer.join)
-        policy = make_generalist(catalogued(scenario, profile))
+        policy = make_generalist(build_catalogue_costs(scenario, profile))
         return list(run_on_all_devices(systems[0], policy, seed, num_requests=scenario.num_requests).outcomes)
 
 
@@ -87,7 +87,9 @@ def main() -> None:
         live = [outcome for seed in seeds for outcome in live_episode(scenario, profile, killed, seed)]
         system = EventSystem(scenario, profile, split="test")
         simulated = [
-            outcome for seed in seeds for outcome in run_episode(system, make_generalist(catalogued(scenario, profile)), seed).outcomes
+            outcome
+            for seed in seeds
+            for outcome in run_episode(system, make_generalist(build_catalogue_costs(scenario, profile)), seed).outcomes
         ]
         live_cost, in_time = figures(scenario, live)
         simulated_cost, simulated_in_time = figures(scenario, simulated)

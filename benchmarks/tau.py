@@ -39,7 +39,7 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.job_config import decided_tau, fixed_tau
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.objective import OutcomeQuantities, cost
@@ -52,11 +52,11 @@ from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.running.evaluate import schedule as schedule_turns
 from drlctl.experiments.running.rollout import WithTau, run_episode
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT
+from drlctl.policy.fallback import NODE_ENTRY, cost_model_file
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, RoundResults, TrainingRuns
 from drlctl.runtime.transport.link_rates import TraceRate
-from drlctl.serving.fallback import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.policies import learned_rule
 from drlctl.workflows.profiles.profiling import ensure_pair
 
@@ -248,7 +248,7 @@ def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds
 
 def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]) -> None:
     """Each episode on live nodes, and its cost in the simulator.  The queue price decides the requests."""
-    catalogue = catalogued(scenario, profile)
+    catalogue = build_catalogue_costs(scenario, profile)
     policy = QueuePrice(catalogue)
     columns = ("seed", "cost", "requests", "last loss", "rounds", "mean tau", "missed", "fallbacks", "simulated")
     print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
@@ -301,7 +301,7 @@ def main() -> None:
     agents = [learned(bundle, known) for bundle in [load_bundle(path) for path in options.bundle] or trained]
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
-    ruled = partial(Contender, QueuePrice(catalogued(known, profile)))
+    ruled = partial(Contender, QueuePrice(build_catalogue_costs(known, profile)))
     fixed = ruled(rules[FIXED])
 
     def show_policies(title: str, profile: Profile, num_episodes: int, names: Sequence[str]) -> Savings:

@@ -25,13 +25,13 @@ from drlctl.envs.cost.speeds import TierSpeed, at_speeds, profile_at_speeds
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.variation import with_edge_load
 from drlctl.envs.workload import WorkloadConfig
+from drlctl.policy.generalist import generalist_for, within_profile
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
-from drlctl.serving.generalist import generalist_for, within_profile
 
 NUM_EPISODES = 24
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
     from drlctl.agents.wrappers.vecenv import make_sb3_vec
     from drlctl.api import evaluate, fit, load_policy, load_summary, simulate, train
+    from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
+    from drlctl.client.client import AsyncClient, Client
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario, load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
-    from drlctl.system.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
-    from drlctl.system.client import AsyncClient, Client
 
 __version__ = "0.2.0.dev0"
 
@@ -57,8 +57,8 @@ _MODULES = {
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
-    "drlctl.system.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
-    "drlctl.system.client": ("AsyncClient", "Client"),
+    "drlctl.client.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
+    "drlctl.client.client": ("AsyncClient", "Client"),
 }
 """The public names by the module that defines them."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair, pair
@@ -35,7 +35,7 @@ def make_sim(scenario: AnyScenario = "congested", profile: AnyProfile = None, *,
     Raises InvalidConfig for the scenario, and InvalidProfile for a profile that does not fit it.
     """
     scenario, profile = resolve(scenario, profile)
-    return OffloadEnv(EventSystem(scenario, profile, split=split), catalogued(scenario, profile, split), **options)
+    return OffloadEnv(EventSystem(scenario, profile, split=split), build_catalogue_costs(scenario, profile, split), **options)
 
 
 def make_live_devices(
@@ -47,7 +47,7 @@ def make_live_devices(
     episode of the simulators.  Closing the first closes them all.
     """
     scenario, profile = resolve(scenario, profile)
-    cost_model = catalogued(scenario, profile, "validation")
+    cost_model = build_catalogue_costs(scenario, profile, "validation")
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     return [OffloadEnv(system, cost_model) for system in (first, *first.other_devices)]
 

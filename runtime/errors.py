@@ -23,7 +23,7 @@
     |       `-- RoundFailed                  too few clients completed a training round
     |-- MissingExtra                69   an optional part of drlctl is not installed (also an ImportError)
     |-- NoDecision (agents/policy.py)    a policy has no decision for an observation; the fallback decides
-    |-- RequestFailed (drlctl/system/answers.py)    a client's request ended without an answer
+    |-- RequestFailed (drlctl/client/answers.py)    a client's request ended without an answer
     `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop ended
         `-- NotStored                    a file does not fit on this host's disk, or into the space allowed for such files
 

@@ -13,8 +13,8 @@ import typer.main
 import yaml
 
 from drlctl.cli import app
-from drlctl.workflows.site.founding import prepare_site
-from drlctl.workflows.site.services import Unit, controller_unit, node_unit, unit_text
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.services import Unit, controller_unit, node_unit, unit_text
 
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "examples" / "deploy"

@@ -14,10 +14,10 @@ import typer.main
 
 from benchmarks.replay.settings import Replay
 from drlctl.cli import app
+from drlctl.client.inference import LABEL
 from drlctl.envs.scenario import read_scenario
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
-from drlctl.system.inference import LABEL
 
 ROOT = Path(__file__).parents[1]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "examples").glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))

@@ -16,6 +16,8 @@ import msgspec
 import pytest
 
 from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, BundleFiles, open_bundle, pack_bundle, save_bundle
+from drlctl.operate.status import Questions, status_of
+from drlctl.operate.status_screen import print_status
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import parse_manifest
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile, MalformedMessage, OtherVersion, UnknownModel
@@ -29,8 +31,6 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller
-from drlctl.system.status import Questions, status_of
-from drlctl.system.status_screen import print_status
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import ANSWER_LIMIT_S, asker, daemon, until
 from tests.runtime.node.test_process import config, serving

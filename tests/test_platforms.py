@@ -105,7 +105,7 @@ for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/Of
 @pytest.mark.slow
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
-    joining = "import pathlib, drlctl.workflows.site.services, drlctl.workflows.site.joined_node, drlctl.serving.site.machine as machine"
+    joining = "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine as machine"
     assert python("-c", f"{joining}; machine.own_key(pathlib.Path())").stderr == "", "a person can get a key"
 
 

@@ -17,8 +17,8 @@ from docs.generate.pages import BOARD, PAGES, REFERENCE
 from docs.generate.python_api import SECTIONS
 from docs.generate.replay_files import replays_page
 from docs.generate.scenario import keys_of, scenario_tables
-from drlctl.serving.controller.metrics import Metrics
-from drlctl.serving.node_metrics import NODE_METRICS, NodeHealth
+from drlctl.controller.metrics import Metrics
+from drlctl.monitoring.node_metrics import NODE_METRICS, NodeHealth
 from tests.runtime.protocol_helpers import make_device
 
 pytestmark = pytest.mark.slow

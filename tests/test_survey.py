@@ -17,11 +17,11 @@ import pytest
 
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.records import Record, by_policy, read_records
+from drlctl.operate.local_site import launch_site
 from drlctl.runtime.models.build import build_task
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.site.description import read_site_scenario
-from drlctl.workflows.site.local_site import launch_site
+from drlctl.site.description import read_site_scenario
 from tests.drlctl.conftest import RunHere, run_here  # noqa: F401
 from tests.experiments.studies.video.camera import draw_frames, write_detector
 from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
@@ -164,7 +164,7 @@ def test_video(run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.
 
 @pytest.mark.timed
 def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The architectures of inference, a migration, and the switch for discovery, which tests/drlctl/system/test_move.py tries."""
+    """The architectures of inference, a migration, and the switch for discovery, which tests/drlctl/operate/test_move.py tries."""
     site = tmp_path / "site"
     monkeypatch.setenv("DRLCTL_SITE", str(site))
     (tmp_path / "examples").symlink_to(PAGE.parents[2] / "examples")

@@ -33,7 +33,7 @@ from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.cost.catalogue import catalogued, decisions_digest
+from drlctl.envs.cost.catalogue import build_catalogue_costs, decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
@@ -120,7 +120,7 @@ def train(
     torch.set_num_threads(1)
     timesteps = timesteps or training_steps(scenario)
     settings = config or config_of(algo, scenario.training.settings)
-    chosen = decisions or catalogued(scenario, profile).decisions
+    chosen = decisions or build_catalogue_costs(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
     num_held_out = num_held_out or scenario.episodes_like(NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
     num_evaluations = num_evaluations or scenario.episodes_like(NUM_EVALUATIONS)

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
@@ -52,7 +52,7 @@ def clairvoyant_actions(
     others = {"a training job": scenario.job is not None, "several devices": scenario.topology.num_devices > 1}
     if reasons := (*event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
         raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
-    cost_model = catalogued(scenario, profile, split, decisions)
+    cost_model = build_catalogue_costs(scenario, profile, split, decisions)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
@@ -74,7 +74,7 @@ def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence
 def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> QueueFactors:
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if event_driven_features(scenario) else _FAST
-    decisions = decisions or catalogued(scenario, profile).decisions
+    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     centre, seeds = _search(scenario, profile, decisions, _START, _SPREAD, effort)
     rivals = np.array([centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()]
@@ -94,7 +94,7 @@ def tuned_fleet_factors(
     effort = _SLOW if event_driven_features(scenario) else msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
     num_episodes, num_final = (scenario.episodes_like(num) for num in (effort.num_episodes, effort.num_final))
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
-    decisions = decisions or catalogued(scenario, profile).decisions
+    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = _search(scenario, profile, decisions, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from prometheus_client import Metric
 
 from docs.generate.markdown import page, table
-from drlctl.serving.controller.metrics import REASONS, Metrics
+from drlctl.controller.metrics import REASONS, Metrics
 
 TEXT = """\
 `drlctl serve` has these metrics on its page `/metrics`. [Operate the controller](../how-to/operate-the-controller.md) shows how to

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from docs.generate.markdown import page, table
-from drlctl.serving.node_metrics import EVENTS, NODE_METRICS, NodeMetric
+from drlctl.monitoring.node_metrics import EVENTS, NODE_METRICS, NodeMetric
 
 TEXT = """\
 `drlctl join --http HOST:PORT` has these metrics on its page `/metrics`. [Operate the controller](../how-to/operate-the-controller.md)

@@ -14,12 +14,12 @@ from msgspec import Struct
 
 import drlctl
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
+from drlctl.client.submitter import RequestOptions
 from drlctl.envs.make import make_sim, make_sim_vec
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import PolicySummary
-from drlctl.system.submitter import RequestOptions
 from drlctl.workflows.live_env import make_live
 
 

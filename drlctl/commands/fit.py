@@ -113,9 +113,9 @@ def command(
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.members import has_members
-    from drlctl.serving.site.releases import site_key
+    from drlctl.site.folder import site_dir
+    from drlctl.site.members import has_members
+    from drlctl.site.releases import site_key
     from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
@@ -158,9 +158,9 @@ def command(
 
 def _release(site: Path, version: TrainedVersion, built: NewVersion, *, trial: bool) -> None:
     """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
+    from drlctl.operate.releasing import follow, release_trained
     from drlctl.runtime.models.registry import register
     from drlctl.runtime.models.spec.zoo import ZOO
-    from drlctl.workflows.releasing import follow, release_trained
 
     release, order = release_trained(site, version, "trial" if trial else "direct", note)
     note(f"release {release.number}: {release.label}")

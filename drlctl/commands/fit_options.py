@@ -110,7 +110,7 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """
     from msgspec.structs import replace
 
-    from drlctl.serving.site.description import read_fit_settings, read_site_scenario
+    from drlctl.site.description import read_fit_settings, read_site_scenario
     from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 
     refuse_beside("--set", "the machines of a site have their own places and data", keys_below(settings, NOT_ON_A_SITE))

@@ -36,11 +36,11 @@ def command(
     Frames go to a running device, which decides where they are computed.  Prints one JSON line with its address when it is ready, and
     runs until SIGTERM.  Frigate gets no objects for a frame without an answer, and that is logged.
     """
+    from drlctl.client.client import Client
     from drlctl.fronts.frigate.detector import FrigateConfig
     from drlctl.fronts.frigate.server import FrigateServer
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.signals import stopping_on_signals
-    from drlctl.system.client import Client
 
     configure()
     config = FrigateConfig(

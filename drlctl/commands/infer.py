@@ -19,10 +19,10 @@ from drlctl.console.output import ProgressLine, note, print_json, print_line, pr
 if TYPE_CHECKING:
     import numpy as np
 
+    from drlctl.client.answers import Answer
+    from drlctl.client.client import Client
+    from drlctl.client.submitter import RequestOptions
     from drlctl.runtime.messages import Outcome
-    from drlctl.system.answers import Answer
-    from drlctl.system.client import Client
-    from drlctl.system.submitter import RequestOptions
 
 DEFAULT_COUNT = 2000
 BAR_CHARS = 40
@@ -87,10 +87,10 @@ def command(
     A video gives one JSON line for each frame, and needs the extra `video`.  Of a stream or a camera, frames are dropped while the last
     one is under way, and a lost connection is made again.
     """
+    from drlctl.client.answers import RequestFailed
+    from drlctl.client.client import Client
+    from drlctl.client.submitter import RequestOptions
     from drlctl.runtime.video import is_video
-    from drlctl.system.answers import RequestFailed
-    from drlctl.system.client import Client
-    from drlctl.system.submitter import RequestOptions
 
     options = RequestOptions(
         model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
@@ -181,7 +181,7 @@ def _values(tensor: np.ndarray) -> str:
 
 
 def _show(answer: Answer) -> None:
-    from drlctl.system.inference import latency_steps
+    from drlctl.client.inference import latency_steps
 
     outcome = answer.outcome
     if answer.answer is not None and answer.confidence is not None:

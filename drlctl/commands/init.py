@@ -68,12 +68,12 @@ def command(
     It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
     options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
     """
+    from drlctl.operate import founding, services
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.serving.site.folder import NODE_NAME, lasting_site_dir
-    from drlctl.serving.site.machine import NodeOptions, machine_name
-    from drlctl.workflows.site import founding, services
+    from drlctl.site.folder import NODE_NAME, lasting_site_dir
+    from drlctl.site.machine import NodeOptions, machine_name
 
     require_posix()
     configure()
@@ -102,9 +102,9 @@ def command(
 
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
-    from drlctl.serving.site.description import read_site_scenario
-    from drlctl.serving.site.members import read_members
-    from drlctl.workflows.site.founding import new_token, page_address
+    from drlctl.operate.founding import new_token, page_address
+    from drlctl.site.description import read_site_scenario
+    from drlctl.site.members import read_members
 
     members = read_members(folder)
     print_text(f"The site runs, {how}. Its state is in {folder}")

@@ -76,17 +76,17 @@ def command(
     """
     from msgspec.structs import replace
 
+    from drlctl.operate import services
+    from drlctl.operate.joined_node import http_address, node_config, pages_of, run_machine
+    from drlctl.policy.choosers import allow_policy
     from drlctl.runtime.errors import InvalidInput
     from drlctl.runtime.files import machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.messages import TIERS
     from drlctl.runtime.training.data.allowed import DATASET
-    from drlctl.serving.choosers import allow_policy
-    from drlctl.serving.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
-    from drlctl.serving.site.tokens import decode_token
-    from drlctl.workflows.site import services
-    from drlctl.workflows.site.joined_node import http_address, node_config, pages_of, run_machine
+    from drlctl.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
+    from drlctl.site.tokens import decode_token
 
     configure()
     folder = (folder or machine_dir()).absolute()

@@ -24,8 +24,8 @@ def command(
 
     Run it on the controller's host.  The move is a release, so it lasts through restarts.
     """
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.workflows.site.moving import move_in_site
+    from drlctl.operate.moving import move_in_site
+    from drlctl.site.folder import site_dir
 
     moved = move_in_site(site or site_dir(), source, target, wait, note)
     if as_json:

@@ -13,8 +13,8 @@ from drlctl.console.output import ProgressLine, note, print_json, print_table, p
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
+    from drlctl.operate.privacy import Attacked
     from drlctl.runtime.profiling.profile import Profile
-    from drlctl.workflows.profiles.privacy import Attacked
 
 
 def command(
@@ -75,12 +75,12 @@ def command(
 def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
     from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.system.profiles import profile_path
+    from drlctl.workflows.profiles.files import profile_path
     from drlctl.workflows.profiles.job_profiling import job_lines
-    from drlctl.workflows.profiles.profiling import profile_live, scenario_of
+    from drlctl.workflows.profiles.profiling import adapt_to_model, profile_live
 
     with ProgressLine() as progress:
-        chosen = scenario_of(chosen, model or chosen.model, progress)
+        chosen = adapt_to_model(chosen, model or chosen.model, progress)
     note(*chosen.topology.emulation_notice())
     attacked = _attack(chosen.model) if privacy else None
     with ProgressLine() as progress:
@@ -144,7 +144,7 @@ def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_jso
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import profile_from_tables
     from drlctl.runtime.profiling.tables.config import load_tables
-    from drlctl.system.profiles import profile_path
+    from drlctl.workflows.profiles.files import profile_path
 
     profile = profile_from_tables(load_tables(table, model))
     path = out or profile_path(profile.model)
@@ -169,8 +169,8 @@ def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_jso
 
 def _attack(model: str) -> Attacked:
     """Attack every cut of a model.  Raises MissingExtra."""
+    from drlctl.operate.privacy import attack_model
     from drlctl.runtime.models.build import ensure_model
-    from drlctl.workflows.profiles.privacy import attack_model
 
     with ProgressLine() as progress:
         directory = ensure_model(model)

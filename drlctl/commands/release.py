@@ -64,14 +64,14 @@ def command(
     """
     from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
+    from drlctl.operate.founding import read_change
+    from drlctl.operate.publishing import assign_chooser, publish
+    from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
-    from drlctl.serving.model_policy import ModelPolicy
-    from drlctl.serving.site.description import read_description
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.releases import site_key
-    from drlctl.workflows.publishing import assign_chooser, publish
-    from drlctl.workflows.site.founding import read_change
+    from drlctl.site.description import read_description
+    from drlctl.site.folder import site_dir
+    from drlctl.site.releases import site_key
 
     change = read_change(models or (), settings or ())
     has_change = models or bundle or policy or remove or settings

@@ -19,8 +19,8 @@ def command(
     All other machines end their connections with it, the controller tells it nothing more, and its token is revoked.
     A machine that does not reach the controller now hears of it when it is back.  The removed machine keeps the models that it has.
     """
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.members import changing_members
+    from drlctl.site.folder import site_dir
+    from drlctl.site.members import changing_members
 
     with changing_members(site or site_dir()) as members:
         machine = members.remove(name)

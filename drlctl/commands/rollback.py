@@ -12,9 +12,9 @@ def command(wait: WaitOption = True, site: SiteOption = None, as_json: JsonOptio
 
     Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
     """
-    from drlctl.serving.site.description import list_changes, read_description
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.releases import order_rollback
+    from drlctl.site.description import list_changes, read_description
+    from drlctl.site.folder import site_dir
+    from drlctl.site.releases import order_rollback
 
     site = site or site_dir()
     before = read_description(site)

@@ -10,14 +10,14 @@ import typer
 from drlctl.console.output import note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
-    from drlctl.serving.site.releases import Order
+    from drlctl.site.releases import Order
 
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Follow the rollout to its end.")]
 
 
 def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
     """Print the progress of an order and its end.  Exits with code 1 if the release is withdrawn."""
-    from drlctl.workflows.releasing import follow
+    from drlctl.operate.releasing import follow
 
     if not wait:
         if as_json:
@@ -43,7 +43,7 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
 
 def print_releases(site: Path, as_json: bool) -> None:
     """Print the releases that a site keeps, the newest first."""
-    from drlctl.serving.site.releases import ReleaseFolder
+    from drlctl.site.releases import ReleaseFolder
 
     folder = ReleaseFolder(site)
     state = folder.state()

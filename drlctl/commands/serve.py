@@ -32,16 +32,16 @@ def command(
 
     The controller prints one JSON line with its addresses when it is ready, and runs until SIGTERM.
     """
+    from drlctl.controller.daemon import Daemon
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.serving.controller.daemon import Daemon
-    from drlctl.serving.site.folder import lasting_site_dir
+    from drlctl.site.folder import lasting_site_dir
 
     require_posix()
     configure()
     folder = (site or lasting_site_dir()).absolute()
     if bundle or listen or http or address:
-        from drlctl.workflows.site.founding import prepare_controller  # it imports more than a controller needs
+        from drlctl.operate.founding import prepare_controller  # it imports more than a controller needs
 
         prepare_controller(folder, bundle, listen, http, address or ())
     Daemon(folder).run(print_line, exit_with_parent=exit_with_parent)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def measure_site(folder: str, model: str, settings: Sequence[str] | None, *, only_connected: bool = False) -> MeasuredSite:
     """`measured_site` with a line of progress, for the site in this folder or the default one."""
-    from drlctl.serving.site.folder import site_dir
+    from drlctl.site.folder import site_dir
     from drlctl.workflows.training.measured_site import measured_site
 
     with ProgressLine() as progress:

@@ -16,7 +16,7 @@ from drlctl.commands.options import JsonOption
 from drlctl.console.output import print_json, print_line
 
 if TYPE_CHECKING:
-    from drlctl.system.status import SystemStatus
+    from drlctl.operate.status import SystemStatus
 
 PERIOD_S = 2.0
 """Time between two screens of --watch."""
@@ -39,10 +39,10 @@ def command(
     That is its nodes, links, queues, models, decisions and controller.  The first lines say what does not work, and then the exit code
     is 1.  With --json and --watch, each line is a JSON value.
     """
+    from drlctl.operate.status import Questions
+    from drlctl.operate.status_screen import print_status
     from drlctl.runtime.transport.sockets import Context
-    from drlctl.serving.site.local_nodes import find_processes
-    from drlctl.system.status import Questions
-    from drlctl.system.status_screen import print_status
+    from drlctl.site.local_nodes import find_processes
 
     addresses, keys = ({one: one for one in address}, "") if address else find_processes()
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
@@ -60,8 +60,8 @@ def command(
 
 def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
     """Print a status every `PERIOD_S`, on a terminal in place of the last one."""
-    from drlctl.system.status import recent
-    from drlctl.system.status_screen import print_status
+    from drlctl.operate.status import recent
+    from drlctl.operate.status_screen import print_status
 
     earlier: deque[SystemStatus] = deque(maxlen=WINDOW)
     while True:

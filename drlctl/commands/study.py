@@ -55,14 +55,14 @@ def techniques(
     """
     from drlctl.commands.evaluate import parse_seeds
     from drlctl.envs.scenario import load_scenario
-    from drlctl.workflows.profiles.profiling import scenario_of
+    from drlctl.workflows.profiles.profiling import adapt_to_model
     from drlctl.workflows.studies.techniques import run_techniques
 
     chosen = load_scenario(scenario, settings=settings)
     chosen.check_usual_nodes("the study of techniques")
     with ProgressLine() as progress:
         folder, effects = run_techniques(
-            scenario_of(chosen, model or chosen.model, progress),
+            adapt_to_model(chosen, model or chosen.model, progress),
             names=tuple(technique or ()),
             seeds=parse_seeds(seeds),
             num_requests=requests,
@@ -158,12 +158,12 @@ def video(
     from drlctl.experiments.studies.video.frames import encode_frames
     from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
     from drlctl.runtime.models.build import ensure_models
-    from drlctl.workflows.profiles.profiling import scenario_of
+    from drlctl.workflows.profiles.profiling import adapt_to_model
 
     chosen = load_scenario(scenario, settings=settings)
     chosen.check_usual_nodes("the study of a video")
     with ProgressLine() as progress:
         model_dirs = ensure_models(list(dict.fromkeys(model)), progress)
-        chosen = scenario_of(chosen, model[0], progress)
+        chosen = adapt_to_model(chosen, model[0], progress)
         answers = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
     show_run(compare_settings(answers, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)

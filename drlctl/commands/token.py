@@ -37,9 +37,9 @@ def new_command(
 
     Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
     """
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.members import time_text
-    from drlctl.workflows.site.founding import new_token
+    from drlctl.operate.founding import new_token
+    from drlctl.site.folder import site_dir
+    from drlctl.site.members import time_text
 
     token, invitation = new_token(site or site_dir(), tier, hours * 3600, uses)
     if as_json:
@@ -52,8 +52,8 @@ def new_command(
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
     """Show the tokens.  Those of machines are forgotten a week after they have expired."""
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.members import read_members, time_text
+    from drlctl.site.folder import site_dir
+    from drlctl.site.members import read_members, time_text
 
     header = ("id", "tier", "uses", "used_by", "state")
     rows = [
@@ -62,7 +62,7 @@ def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
             one.tier,
             f"{len(one.used_by)}/{one.max_uses}",
             ", ".join(one.used_by),
-            one.trouble(time.time()) or f"valid until {time_text(one.expires_at_s)}",
+            one.explain_refusal(time.time()) or f"valid until {time_text(one.expires_at_s)}",
         )
         for one in read_members(site or site_dir()).invitations
     ]
@@ -78,9 +78,9 @@ def revoke_command(
     site: SiteOption = None,
 ) -> None:
     """Let no further machine join with a token.  Those that have joined stay, until `drlctl remove`."""
-    from drlctl.serving.site.folder import site_dir
-    from drlctl.serving.site.members import changing_members, token_id
-    from drlctl.serving.site.tokens import decode_token
+    from drlctl.site.folder import site_dir
+    from drlctl.site.members import changing_members, token_id
+    from drlctl.site.tokens import decode_token
 
     with changing_members(site or site_dir()) as members:
         invitation = members.revoke(token_id(decode_token(token).key.public) if "." in token else token)

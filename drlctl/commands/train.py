@@ -82,7 +82,7 @@ def command(
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
-    from drlctl.serving.generalist import general_cost_model
+    from drlctl.policy.generalist import general_cost_model
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
     from drlctl.workflows.site_tau import train_tau
@@ -127,8 +127,8 @@ def command(
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
     """Do what `drlctl release --bundle` does."""
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.serving.model_policy import ModelPolicy
-    from drlctl.workflows.publishing import publish
+    from drlctl.operate.publishing import publish
+    from drlctl.policy.model_policy import ModelPolicy
 
     release, order = publish(site, policies=[ModelPolicy(load_bundle(Path(trained.bundle)))], tell=note)
     note(f"release {release.number}: {release.label}")

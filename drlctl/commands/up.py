@@ -64,16 +64,16 @@ def command(
     each better version is released while requests go on.
     """
     from drlctl.agents.learned.bundle import load_bundle
+    from drlctl.monitoring.http_server import parse_host_port
+    from drlctl.operate.local_site import find_free_port, launch_site
+    from drlctl.operate.restarts import keep_running
+    from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.files import log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.serving.http_server import parse_host_port
-    from drlctl.serving.model_policy import ModelPolicy
-    from drlctl.serving.site.folder import occupy, site_dir, temporary_site_dir
-    from drlctl.system.restarts import keep_running
+    from drlctl.site.folder import occupy, site_dir, temporary_site_dir
     from drlctl.workflows.comparison.policies import learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
-    from drlctl.workflows.site.local_site import find_free_port, launch_site
 
     require_posix()
     configure()
@@ -113,7 +113,7 @@ def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str
 
     from drlctl.envs.scenario import load_scenario, shipped_scenarios
     from drlctl.runtime.models.build import ensure_models
-    from drlctl.workflows.profiles.profiling import scenario_of
+    from drlctl.workflows.profiles.profiling import adapt_to_model
 
     default = "local" if models and trained is None else "congested"
     if trained is not None:
@@ -124,7 +124,7 @@ def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str
     first, *others = dict.fromkeys([*(models or [scenario.model]), *scenario.other_models])
     with ProgressLine() as progress:
         ensure_models([first, *others], progress)
-        return replace(scenario_of(scenario, first, progress), other_models=tuple(others))
+        return replace(adapt_to_model(scenario, first, progress), other_models=tuple(others))
 
 
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:

@@ -16,11 +16,11 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import numpy as np
 
+from drlctl.client.request_inputs import Data
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.system.request_inputs import Data
 
 BYTES = "BYTES"
 DATATYPES = {

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from drlctl.client.answers import Answer
 from drlctl.fronts.inference_protocol import encode_outputs
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
-from drlctl.system.answers import Answer
 
 
 def findings(answer: Answer, manifest: Manifest) -> dict[str, object]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing
 
+from drlctl.client.answers import RequestFailed
+from drlctl.client.client import Client
+from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.summary import findings, how_computed
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.video import VideoFrame, is_live, newest_frames, read_frames
-from drlctl.system.answers import RequestFailed
-from drlctl.system.client import Client
-from drlctl.system.submitter import RequestOptions
 
 
 def answer_frames(client: Client, source: str, options: RequestOptions) -> Generator[dict[str, object]]:

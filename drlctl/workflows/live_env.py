@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import at_speeds, reported_speeds
 from drlctl.envs.live.system import launch_live
@@ -13,8 +13,8 @@ from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair
 from drlctl.runtime.errors import InvalidInput, unknown_name
-from drlctl.serving.site.folder import site_dir
-from drlctl.system.site_devices import SiteDevice, ask_status
+from drlctl.site.devices import SiteDevice, ask_status
+from drlctl.site.folder import site_dir
 from drlctl.workflows.training.measured_site import measured_site
 
 
@@ -42,7 +42,7 @@ def make_live(
         if model or device:
             raise InvalidInput("`model` and `device` choose among those of a site; give `site` too, or leave them out")
         scenario, profile = resolve(scenario or "congested", profile)
-        cost_model = catalogued(scenario, profile, "validation")
+        cost_model = build_catalogue_costs(scenario, profile, "validation")
         return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
     if scenario or profile or split != "test":
         raise InvalidInput("a site has its own description and measurements; leave out `scenario`, `profile` and `split`")

@@ -87,7 +87,9 @@ def catalogue_for_any_machines(cost_model_all: CostModel, samples: int = 100) ->
     return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 
-def catalogued(scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None) -> CostModel:
+def build_catalogue_costs(
+    scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None
+) -> CostModel:
     """The cost model of `decisions` (default: the scenario's catalogue), with accuracies on `split`.
 
     The catalogue is always chosen with accuracies on the validation split, so that an action is the same decision on every split.

@@ -120,7 +120,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     relieves_overload: bool = False
     """Whether the device's price falls when it is overloaded.  Factors that are tuned for the load need no such help."""
     link_ranges: tuple[LinkRange, ...] = ()
-    """Of uplink and wan.  Links that leave them have drifted (drlctl/serving/drift.py); empty: unknown."""
+    """Of uplink and wan.  Links that leave them have drifted (drlctl/policy/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0
     """Mean time between two requests in the heaviest bursts of training.  A much shorter one is drift; 0: unknown."""
     heartbeats_keep_radio_awake: bool = False

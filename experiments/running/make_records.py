@@ -13,11 +13,11 @@ from drlctl.envs.objective import TRAINING_TERM, JobProgress, cost_terms, job_pr
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
-from drlctl.experiments.running.placement import placement
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
+from drlctl.runtime.placement import placement
 
 Forecast = Callable[[Observation, Decision], float | None]
 """Predicted latency of a decision in an observed state, seconds; None for an unknown decision."""

@@ -27,7 +27,7 @@ class ReleasedModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """The policy of one model (drlctl/serving/model_policy.py)."""
+    """The policy of one model (drlctl/policy/model_policy.py)."""
 
     digest: Digest
     files: tuple[StoredFile, ...]
@@ -56,7 +56,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """By model."""
     moves: tuple[ReleasedMove, ...] = ()
     description: str = ""
-    """The site's settings, as the text of a scenario file (drlctl/serving/site/description.py)."""
+    """The site's settings, as the text of a scenario file (drlctl/site/description.py)."""
 
     def moved_to(self, name: str, key: str) -> str | None:
         """The address to which the edge with this name and public key sends its devices; None if it keeps them."""

@@ -31,7 +31,7 @@ Reason = Literal[
     "late_decision",
     "no_policy",
 ]
-"""`policy`, or why a rule decided in its place. drlctl/serving/controller/metrics.py has the meanings."""
+"""`policy`, or why a rule decided in its place. drlctl/controller/metrics.py has the meanings."""
 
 Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged"]
 """Why a request needed no computation: the result cache had an equal or a similar input, or the frame filter found the frame

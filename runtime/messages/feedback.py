@@ -73,7 +73,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
 
 
 class Drift(msgspec.Struct, frozen=True, kw_only=True):
-    """The time that a part takes now, and the time that the policy expects of it (drlctl/serving/drift.py)."""
+    """The time that a part takes now, and the time that the policy expects of it (drlctl/policy/drift.py)."""
 
     part: Part
     expected_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]

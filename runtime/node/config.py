@@ -60,7 +60,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     allowance: Allowance = DEFAULT_ALLOWANCE
     """Device only: the losses that its policies, its fallback and its hedges may cause."""
     allowed_policies: tuple[str, ...] = ()
-    """Device only: the classes and agents that a release may name (drlctl/serving/choosers.py)."""
+    """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
     topology: Topology = Topology()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""

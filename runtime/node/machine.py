@@ -259,7 +259,7 @@ class NodeMachine:
             out += peer.connection.take_notes()
         if tick.memory_bytes:  # once a second
             out += self._notes.check(self.counters, tick.at_s)
-            out += self.releases.go_on(tick.at_s)
+            out += self.releases.advance(tick.at_s)
             out += self._drop_unused(tick.at_s)
         return out
 

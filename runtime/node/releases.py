@@ -102,9 +102,9 @@ class Releases:
         for wanted in self._wanted.values() if not was_connected else ():
             wanted.load_at_s = at_s
         if self.loading is None or self.loading in self._wanted or self._is_cancelled:
-            return self.go_on(at_s)
+            return self.advance(at_s)
         self._is_cancelled = True
-        return [CancelLoad(), *self.go_on(at_s)]
+        return [CancelLoad(), *self.advance(at_s)]
 
     def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
         """A release is ready with these models, or it has failed."""
@@ -113,7 +113,7 @@ class Releases:
         self._is_cancelled = False
         wanted = self._wanted.get(event.ref)
         if wanted is None or (was_cancelled and event.error):
-            return self.go_on(event.at_s)
+            return self.advance(event.at_s)
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
@@ -122,9 +122,9 @@ class Releases:
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
         wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
-        return [*notes, *self.go_on(event.at_s)]
+        return [*notes, *self.advance(event.at_s)]
 
-    def go_on(self, at_s: float) -> list[Instruction]:
+    def advance(self, at_s: float) -> list[Instruction]:
         """Use the rollout's release as soon as it is ready, and load what is missing."""
         out = self._swap(at_s)
         if at_s >= self._former_until_s:

@@ -1,4 +1,4 @@
-"""The interfaces of the policies in a device's own process. drlctl/serving/device_policy.py implements them."""
+"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py implements them."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from drlctl.agents.training.fleet import advantages_of
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
 from drlctl.envs.features.field import BOUND
@@ -32,7 +32,7 @@ def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
 
 
 def test_a_decision_pays_for_the_time_that_others_lose() -> None:
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(edge=2.0, wan=3.0, cloud=5.0))
+    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(edge=2.0, wan=3.0, cloud=5.0))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
@@ -48,7 +48,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
 
     At the 11th request the margin is 0.2 + (e - 1 + 1) / e deadlines.  The queues of device and edge cost 30 and 450 % more.
     """
-    model = replace(catalogued(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1))
+    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0

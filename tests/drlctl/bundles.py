@@ -16,7 +16,7 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.serving.generalist import generalist_for, measure_reference
+from drlctl.policy.generalist import generalist_for, measure_reference
 from tests.envs.profiles import make_profile, make_scenario
 
 HIDDEN_SIZE = 32

@@ -18,6 +18,8 @@ from typing import Any
 import psutil
 import pytest
 
+from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.files import cache_dir
 from drlctl.runtime.messages import Message
 from drlctl.runtime.node.launch import Process
@@ -25,9 +27,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
-from drlctl.serving.site.members import changing_members
-from drlctl.workflows.site.founding import new_token, prepare_site
-from drlctl.workflows.site.local_site import find_free_port
+from drlctl.site.members import changing_members
 from tests.runtime.live_helpers import wait_until
 
 START_LIMIT_S = 30.0

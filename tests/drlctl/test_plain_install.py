@@ -108,7 +108,7 @@ import sys
 import gymnasium
 import drlctl
 from drlctl.envs.scenario import load_scenario
-from drlctl.system.profiles import find_pair
+from drlctl.workflows.profiles.files import find_pair
 
 for name in sys.argv[1:]:
     assert find_pair(load_scenario(name)) is not None  # as `train` and `evaluate` find the profile

@@ -20,7 +20,7 @@ import drlctl
 import drlctl.envs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
-from drlctl.envs.make import catalogued, make_sim, resolve
+from drlctl.envs.make import build_catalogue_costs, make_sim, resolve
 from drlctl.envs.objective import TERMS, cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.register import LIVE_ID, SIM_ID, register_envs
@@ -61,7 +61,7 @@ class Breaking(EventSystem):
 @pytest.fixture(scope="module")
 def cost_model() -> CostModel:
     """The cost model of the catalogue for `congested`."""
-    return catalogued(busy_scenario(), make_profile(), "validation")
+    return build_catalogue_costs(busy_scenario(), make_profile(), "validation")
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ def test_the_same_seed_is_the_same_episode(env: OffloadEnv) -> None:
 def test_a_broken_system_truncates() -> None:
     """If the system fails, `step` truncates the episode and puts the reason in `info`."""
     system = Breaking(4)
-    env = OffloadEnv(system, catalogued(busy_scenario(), make_profile(), "validation"))
+    env = OffloadEnv(system, build_catalogue_costs(busy_scenario(), make_profile(), "validation"))
     env.reset(seed=1)
     for _ in range(4):
         assert not env.step(np.int64(0))[3]

@@ -9,6 +9,7 @@ from pathlib import Path, PurePosixPath
 import msgspec
 import numpy as np
 
+from drlctl.client.client import Client
 from drlctl.fronts.frigate.protocol import READY, Header, status, to_picture, to_rows
 from drlctl.fronts.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -16,7 +17,6 @@ from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, Pe
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.sockets import is_local
-from drlctl.system.client import Client
 
 ASK_AGAIN_S = 5.0
 """Time after which the device is asked again for a model that it did not have."""

@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import NamedTuple
 
+from drlctl.client.client import Client
 from drlctl.fronts.frigate.detector import Detector, FrigateConfig
 from drlctl.fronts.frigate.protocol import NO_OBJECTS, Header, read_message, status
 from drlctl.runtime.errors import DrlctlError
@@ -21,7 +22,6 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.sockets import Context, Poller, Waker
-from drlctl.system.client import Client
 
 DEADLINE_SHARE, LAST_SHARE = 0.8, 0.9
 """Shares of Frigate's timeout.  The first is a frame's deadline.  At the second, Frigate gets no objects if the device is still silent."""

@@ -21,15 +21,15 @@ import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
+from drlctl.client.client import AsyncClient
+from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs, metadata, read_request
 from drlctl.fronts.summary import findings, how_computed
+from drlctl.monitoring.http_status import api_error
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, similar_name, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.serving.http_status import api_error
-from drlctl.system.answers import Answer, DeadlineMissed, InputRefused, Overloaded
-from drlctl.system.client import AsyncClient
-from drlctl.system.submitter import RequestOptions
 
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Collection
 from pathlib import Path
 
+from drlctl.client.client import AsyncClient, send_through
 from drlctl.fronts.http.api import InferenceApi
 from drlctl.fronts.http.pages import page_routes
+from drlctl.monitoring.http_status import Health, PagesConfig
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.sockets import from_this_host
-from drlctl.serving.http_status import Health, PagesConfig
-from drlctl.system.client import AsyncClient, send_through
 
 
 class HttpFront:

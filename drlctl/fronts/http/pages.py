@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from drlctl.serving.http_status import PAGE_HEADERS, Routes, file_route, packaged
+from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, file_route, packaged
 
-LIVE_PAGE = "drlctl.serving.controller.page"
+LIVE_PAGE = "drlctl.controller.page"
 """The package with the files of the live page."""
 OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
 ANSWER_S = 5.0

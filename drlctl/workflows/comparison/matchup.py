@@ -25,15 +25,15 @@ from drlctl.experiments.running.make_records import RecordSources, latency_forec
 from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.experiments.studies.policies.comparison import Matchup
 from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
+from drlctl.operate.local_site import launch_live_site
+from drlctl.policy.fallback import NODE_ENTRY, cost_model_file
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.serving.fallback import NODE_ENTRY, cost_model_file
 from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, tau_rules, with_tau_rules
-from drlctl.workflows.site.local_site import launch_live_site
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""

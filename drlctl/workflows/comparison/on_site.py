@@ -24,12 +24,12 @@ from drlctl.experiments.studies.policies.comparison import Matchup, compare, sum
 from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, heuristics_among
+from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.progress import Progress
-from drlctl.serving.choosers import name_chooser
-from drlctl.system.site_devices import SiteDevice
+from drlctl.site.devices import SiteDevice
 from drlctl.workflows.comparison.evaluation import with_evaluation
 from drlctl.workflows.comparison.matchup import heuristics_in, record_sources
 from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names, reference_policy

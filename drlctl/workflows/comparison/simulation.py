@@ -28,7 +28,6 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, silent
-from drlctl.system.profiles import find_pair
 from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
 from drlctl.workflows.comparison.policies import (
     BESIDE_A_JOB,
@@ -39,6 +38,7 @@ from drlctl.workflows.comparison.policies import (
     tau_rules,
     with_tau_rules,
 )
+from drlctl.workflows.profiles.files import find_pair
 from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy", BESIDE_A_JOB[0])

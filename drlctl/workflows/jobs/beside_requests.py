@@ -19,17 +19,17 @@ from drlctl.envs.live.training_job import LiveJob, live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.operate.publishing import publish
+from drlctl.operate.releasing import LOOK_S, end_of
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.models.build import build_version, ensure_model
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.serving.site.releases import Order, ReleaseFolder
-from drlctl.system.workload import labelled_workload
+from drlctl.site.releases import Order, ReleaseFolder
 from drlctl.workflows.jobs.site_job import SiteJob
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.releasing import LOOK_S, end_of
+from drlctl.workflows.jobs.workload import labelled_workload
 
 MODEL_NAME = "model"
 """Of the folder in the run with the last version that was released."""

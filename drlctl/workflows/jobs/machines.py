@@ -13,9 +13,9 @@ from drlctl.runtime.files import machine_dir, write_atomically, write_json
 from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.transport.sockets import from_this_host, host_of, tcp_address
-from drlctl.serving.site.description import COPY_NAME, check_no_files
-from drlctl.serving.site.machine import ask_membership, read_machine
-from drlctl.serving.site.members import MEMBERS_NAME, Members, has_members, read_members
+from drlctl.site.description import COPY_NAME, check_no_files
+from drlctl.site.machine import ask_membership, read_machine
+from drlctl.site.members import MEMBERS_NAME, Members, has_members, read_members
 
 MACHINES_NAME = "machines.json"
 """The file of a run that has them."""

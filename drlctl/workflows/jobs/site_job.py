@@ -14,7 +14,7 @@ from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob, RoundRecord
-from drlctl.serving.site.releases import ReleaseFolder
+from drlctl.site.releases import ReleaseFolder
 
 MAX_ROUNDS = 200
 """So many first rounds of a job are kept."""

@@ -14,6 +14,7 @@ from drlctl.envs.live.training_job import job_access
 from drlctl.envs.pairing import Pair, for_model, pair, stretch_notice
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario
+from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.keep_awake import kept_awake
@@ -27,8 +28,7 @@ from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.serving.fallback import NODE_ENTRY
-from drlctl.system.profiles import find_pair, new_profile_path
+from drlctl.workflows.profiles.files import find_pair, new_profile_path
 from drlctl.workflows.profiles.job_profiling import profile_job_live
 
 
@@ -43,7 +43,7 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
     model = model or scenario.model
     file = new_profile_path(model, scenario)
     with ProgressLine() as progress:
-        chosen = scenario_of(scenario, model, progress)
+        chosen = adapt_to_model(scenario, model, progress)
         note(f"measuring {model!r} on device, edge and cloud, because no profile fits; this takes one to a few minutes")
         began_s = time.perf_counter()
         profile, _ = profile_live(chosen, progress)
@@ -52,7 +52,7 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
     return pair(scenario, profile)
 
 
-def scenario_of(scenario: Scenario, model: str, progress: Progress) -> Scenario:
+def adapt_to_model(scenario: Scenario, model: str, progress: Progress) -> Scenario:
     """The scenario with requests to a model that has no profile yet.  The model is built if needed.  Raises what `ensure_model` raises."""
     if model == scenario.model:
         return scenario

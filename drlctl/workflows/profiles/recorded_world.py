@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.controller.recorder import Recorded
 from drlctl.envs.arrivals import DEVICE_HEADER
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.pairing import Pair
@@ -29,7 +30,6 @@ from drlctl.runtime.messages import TIERS, LinkView, RouteView
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, without_emulation
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, TRACE_S, ConstantRate, TraceRate
-from drlctl.serving.controller.recorder import Recorded
 
 SHORTEST_GAP_S = 1e-4
 LONGEST_GAP_S = 10.0

@@ -11,14 +11,14 @@ from statistics import median, median_low
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.speeds import profile_at_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
+from drlctl.policy.generalist import within_profile
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
-from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.generalist import within_profile
 
 LARGEST_INPUT_BYTES = 1 << 28
 

@@ -29,11 +29,11 @@ from drlctl.experiments.running.evaluate import (
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, effects
 from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial, all_techniques, technique_names
+from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, between
-from drlctl.serving.fallback import NODE_ENTRY
 from drlctl.workflows.comparison.evaluation import with_evaluation
 from drlctl.workflows.comparison.matchup import record_sources
 from drlctl.workflows.modelling.models import show_model

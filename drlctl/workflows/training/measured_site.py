@@ -20,7 +20,8 @@ from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import hardware_of
 from drlctl.agents.tuning.rules import TUNED
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.envs.job_config import JobConfig
@@ -29,19 +30,18 @@ from drlctl.envs.scenario import Scenario, with_settings
 from drlctl.envs.simulation.variation import with_edge_load
 from drlctl.envs.workload import mean_rate_per_s
 from drlctl.experiments.running.rollout import run_episode
+from drlctl.policy.generalist import measure_reference, within_profile
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, unknown_name
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.protocol.reports.feedback import ended_of
-from drlctl.serving.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
-from drlctl.serving.generalist import measure_reference, within_profile
-from drlctl.serving.model_policy import ModelPolicy
-from drlctl.serving.site.description import read_site_scenario
-from drlctl.serving.site.folder import measured_dir
-from drlctl.serving.site.members import read_members
-from drlctl.serving.site.releases import ReleaseFolder
-from drlctl.system.site_devices import SiteDevice, ask_status
+from drlctl.site.description import read_site_scenario
+from drlctl.site.devices import SiteDevice, ask_status
+from drlctl.site.folder import measured_dir
+from drlctl.site.members import read_members
+from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 
@@ -254,4 +254,4 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
 def tune_rule(name: str, site: Path, model: str) -> str:
     """Tune a rule in the world of a site's model, and return it as a chooser.  Raises as `measured_site`."""
     scenario, profile = measured_site(site, model).pair
-    return format_tuned(TUNED[name](scenario, profile, catalogued(scenario, profile)))
+    return format_tuned(TUNED[name](scenario, profile, build_catalogue_costs(scenario, profile)))

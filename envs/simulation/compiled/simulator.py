@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.objective import JobProgress, OwnPrice, job_price
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from drlctl.envs.scenario import Scenario
@@ -71,7 +71,7 @@ class VectorSim:
         varied_share: float = 0.0,
     ) -> None:
         self._varied_share = varied_share
-        self.cost_model = catalogued(scenario, profile, split, decisions)
+        self.cost_model = build_catalogue_costs(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs

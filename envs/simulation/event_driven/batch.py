@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import JobProgress, OutcomeQuantities, OwnPrice, job_price, price_terms
 from drlctl.envs.observation_batch import RawState
@@ -44,7 +44,7 @@ class EventSim:
         varied_share: float = 0.0,
     ) -> None:
         self._varied_share = varied_share
-        self.cost_model = catalogued(scenario, profile, split, decisions)
+        self.cost_model = build_catalogue_costs(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs

@@ -19,7 +19,6 @@ from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import mean_interval
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.running.placement import choice
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.load import compare_by_load
 from drlctl.experiments.studies.policies.summary import (
@@ -33,6 +32,7 @@ from drlctl.experiments.studies.policies.summary import (
 )
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown, Decision
+from drlctl.runtime.placement import choice
 
 MODELLED = (
     "energy: MODELLED from compute time and radio power (runtime/energy/model.py), not metered",

@@ -62,7 +62,7 @@ class CentralServer(RoleBase):
                 self._peers[client] = event.peer
                 if client in self._held and self._held[client].total != total:
                     del self._held[client]  # the client has restarted with other examples
-                return [self._want(client), *self._go_on(event.at_s)]
+                return [self._want(client), *self._advance(event.at_s)]
             case Upload() if event.source == "down" and event.message.client in self._expected:
                 return self._on_upload(event, event.message)
             case Uploaded(client=client, joules=joules) if event.source == "down" and client in self._expected:
@@ -89,7 +89,7 @@ class CentralServer(RoleBase):
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Begin if the saved examples are enough, or the deadline for uploads has passed."""
-        return self._go_on(at_s)
+        return self._advance(at_s)
 
     @property
     def next_tick_at_s(self) -> float:
@@ -127,7 +127,7 @@ class CentralServer(RoleBase):
             self._since.uploaded_at_s = at_s
             self._progress.join_by_s = max(self._progress.join_by_s, at_s + self._job.round_deadline_s)
         want = [self._want(stored.client)] if stored.client in self._peers else []
-        return [*want, *self._go_on(at_s)]
+        return [*want, *self._advance(at_s)]
 
     def _want(self, client: str) -> Instruction:
         held = self._held.get(client)
@@ -141,7 +141,7 @@ class CentralServer(RoleBase):
 
     # ------------------------------------------------------------ from round to round
 
-    def _go_on(self, at_s: float) -> list[Instruction]:
+    def _advance(self, at_s: float) -> list[Instruction]:
         quorum = max(1, math.ceil(self._job.quorum_fraction * len(self._expected)))
         begins = self._progress.try_to_begin(self._complete(), len(self._expected), quorum, at_s, having="uploaded all examples")
         return [self._steps()] if begins else []

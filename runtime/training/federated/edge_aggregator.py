@@ -57,14 +57,14 @@ class EdgeAggregator(RoleBase):
                 out = self._rounds.join(event.message, event.peer, event.at_s)
                 if self._outer is None and math.isinf(self._join_at_s):
                     self._join_at_s = event.at_s + (0.0 if self._rounds.complete else REJOIN_S)
-                return [*out, *self._go_on(event.at_s)]
+                return [*out, *self._advance(event.at_s)]
             case Score() if event.source == "down":
                 return self._ports.up_control(event.message)
             case Contribution() if event.source == "down":
                 return self._rounds.on_contribution(event, event.message)
             case Declined() if event.source == "down":
                 self._rounds.on_declined(event.message, event.at_s)
-                return self._go_on(event.at_s)
+                return self._advance(event.at_s)
             case Round() if event.source == "up" and event.message.client == self._ports.name:
                 return self._on_round(event, event.message)
             case _:
@@ -74,13 +74,13 @@ class EdgeAggregator(RoleBase):
         """Results of the trainer."""
         if isinstance(result, Decoded):
             self._rounds.on_decoded(result)
-            return self._go_on(at_s)
+            return self._advance(at_s)
         return self._on_aggregated(result, at_s) if isinstance(result, Aggregated) else []
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Check the round's deadline, and join the cloud's job once enough devices have joined."""
         self._rounds.poll(at_s)
-        out = self._go_on(at_s)
+        out = self._advance(at_s)
         if len(self._rounds.joined) < self._rounds.quorum:
             self._join_at_s = math.inf  # until the next Join of a device
             return out
@@ -140,7 +140,7 @@ class EdgeAggregator(RoleBase):
         message = msgspec.structs.replace(message, scoring="no") if self._inner else message  # these are not the server's weights
         return self._rounds.open(message, self._weights, at_s)
 
-    def _go_on(self, at_s: float) -> list[Instruction]:
+    def _advance(self, at_s: float) -> list[Instruction]:
         if self._outer is None or self._weights is None or self._collected is not None:
             return []
         if self._rounds.phase == "failed":

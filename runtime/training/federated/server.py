@@ -88,11 +88,11 @@ class FederatedServer(RoleBase):
         """Joins and contributions of clients, and decisions on tau."""
         match event.message:
             case Join() if event.source == "down":
-                return [*self._rounds.join(event.message, event.peer, event.at_s), *self._go_on(event.at_s)]
+                return [*self._rounds.join(event.message, event.peer, event.at_s), *self._advance(event.at_s)]
             case Contribution() if event.source == "down":
                 return self._rounds.on_contribution(event, event.message)
             case Declined() if event.source == "down":
-                return [*self._rounds.on_declined(event.message, event.at_s), *self._go_on(event.at_s)]
+                return [*self._rounds.on_declined(event.message, event.at_s), *self._advance(event.at_s)]
             case Score() if event.source == "down":
                 self._on_score(event.message)
                 return []
@@ -107,7 +107,7 @@ class FederatedServer(RoleBase):
         match result:
             case Decoded():
                 self._rounds.on_decoded(result)
-                return self._go_on(at_s)
+                return self._advance(at_s)
             case Aggregated():
                 return self._on_aggregated(result, at_s)
             case Evaluated():
@@ -120,7 +120,7 @@ class FederatedServer(RoleBase):
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Check the deadlines of joining and of the current round."""
-        return [*self._rounds.poll(at_s), *self._go_on(at_s)]
+        return [*self._rounds.poll(at_s), *self._advance(at_s)]
 
     @property
     def next_tick_at_s(self) -> float:
@@ -144,7 +144,7 @@ class FederatedServer(RoleBase):
     def _make_rounds(self, clients: tuple[str, ...], num_parameters: int) -> Rounds:
         return Rounds(self._job, clients, num_parameters, self._ports)
 
-    def _go_on(self, at_s: float) -> list[Instruction]:
+    def _advance(self, at_s: float) -> list[Instruction]:
         """Begin, aggregate or repeat a round if that is due."""
         rounds = self._rounds
         num_awaited = rounds.num_expected if at_s < self._gathered_at_s else rounds.quorum
@@ -275,7 +275,7 @@ class FederatedServer(RoleBase):
         comparison = VersionOutcomes(self._by_class.tolist(), self._by_client) if self._is_comparing else None
         self._progress.evaluated(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
         out = self._next(at_s) if self._waits else []
-        return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._go_on(at_s)]
+        return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._advance(at_s)]
 
     def _next(self, at_s: float) -> list[Instruction]:
         return [] if self._progress.is_over else self._open(at_s)

@@ -110,13 +110,13 @@ class MaskExchange:
                 self._on_shares(client, sealed)
             case Revealed():
                 self._on_revealed(message, event.at_s)
-        return self._go_on(event.at_s)
+        return self._advance(event.at_s)
 
     def give_up_on(self, client: str, at_s: float) -> list[Instruction]:
         """The client has declined."""
         if self.phase in {"keys", "shares"}:
             self.gone.add(client)
-        return self._go_on(at_s)
+        return self._advance(at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
         """At a step's deadline, exclude clients that have not answered."""
@@ -125,7 +125,7 @@ class MaskExchange:
         if self.phase == "revealing":
             self._lose("too_few_revealed")
         self.gone |= self._awaited()
-        return self._go_on(at_s)
+        return self._advance(at_s)
 
     def ask(self, survivors: tuple[str, ...], at_s: float) -> list[Instruction]:
         """Ask the clients whose updates were received to unmask their sum."""
@@ -167,7 +167,7 @@ class MaskExchange:
             return set(self._numbers) - set(self._keys) - self.gone
         return set(self._keys) - set(self._shares) - self.gone if self.phase == "shares" else set()
 
-    def _go_on(self, at_s: float) -> list[Instruction]:
+    def _advance(self, at_s: float) -> list[Instruction]:
         if self.phase not in {"keys", "shares"} or self._awaited():
             return []
         return self._after_keys(at_s) if self.phase == "keys" else self._after_shares(at_s)

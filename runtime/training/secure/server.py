@@ -27,7 +27,7 @@ class SecureServer(FederatedServer):
     def on_message(self, event: Received) -> list[Instruction]:
         """Masking messages, and those of every server."""
         if isinstance(event.message, MaskKeys | KeyShares | Revealed):
-            return [*self._masked.on_masking(event), *self._go_on(event.at_s)] if event.source == "down" else []
+            return [*self._masked.on_masking(event), *self._advance(event.at_s)] if event.source == "down" else []
         return super().on_message(event)
 
     @property
@@ -38,11 +38,11 @@ class SecureServer(FederatedServer):
     def _make_rounds(self, clients: tuple[str, ...], num_parameters: int) -> SecureRounds:
         return SecureRounds(self._job, clients, num_parameters, self._ports)
 
-    def _go_on(self, at_s: float) -> list[Instruction]:
+    def _advance(self, at_s: float) -> list[Instruction]:
         exchange = self._masked.exchange
         waiting = self._waiting
         if waiting is None or exchange is None:
-            return super()._go_on(at_s)
+            return super()._advance(at_s)
         if exchange.phase == "revealed":
             self._waiting = None
             return [exchange.unmask(waiting)]

@@ -98,19 +98,19 @@ class SplitDevice:
         match task.segment:
             case "part":
                 self._half.begin(task.round, _only(tensors))
-                done = self._go_on(task, task.step)
+                done = self._advance(task, task.step)
             case "logits":
                 loss, gradients = loss_and_gradient(tensors, self._labels[self._batch()])
                 done = answer_to(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
-                done = self._go_on(task, task.step + 1)
+                done = self._advance(task, task.step + 1)
             case _:
                 raise InvalidInput(f"a split client cannot process {task.segment!r}")
         self._after_step(task.round, f"{task.segment} -> {done.answer}")
         return done
 
-    def _go_on(self, task: SplitTask, step: int) -> SplitDone:
+    def _advance(self, task: SplitTask, step: int) -> SplitDone:
         """The activations of this step, or after the last one the client's part of the weights."""
         if step == task.tau:
             self._half.save()

@@ -17,7 +17,7 @@ from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, make_gene
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
-from drlctl.envs.cost.catalogue import MAX_DECISIONS, catalogued, sample_states
+from drlctl.envs.cost.catalogue import MAX_DECISIONS, build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.make import resolve, shipped_profile
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -82,7 +82,7 @@ def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> No
 def test_prices_in_other_units_change_no_decision() -> None:
     """All weights of the objective times 7 mean the same problem."""
     scenario, profile = resolve("congested", None)
-    model = catalogued(scenario, profile)
+    model = build_catalogue_costs(scenario, profile)
     dearer = {name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__}
     other = msgspec.structs.replace(model, objective=msgspec.structs.replace(model.objective, **dearer))
     states = sample_states(model, 200, np.random.default_rng(0))

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.tuning.queue_factors import mean_costs, tuned_factors, with_queue_factors
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
@@ -27,8 +27,8 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
     scenario, profile = _congested()
     tuned = with_queue_factors(scenario, profile)
     assert with_queue_factors(tuned, profile) is tuned
-    decisions = catalogued(tuned, profile).decisions
-    assert catalogued(tuned, profile).queue_factors == tuned.queue_factors
+    decisions = build_catalogue_costs(tuned, profile).decisions
+    assert build_catalogue_costs(tuned, profile).queue_factors == tuned.queue_factors
     costs = mean_costs(scenario, profile, decisions, np.array([tuned.queue_factors, (1, 1, 1), (0, 0, 0)]), range(64))
     assert costs[0] < costs[1:].min()
 
@@ -36,7 +36,7 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
 def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
     """They report the edge's queue, so the rule costs hardly more with one heartbeat a second than with five."""
     costs = [
-        mean_costs(*each, catalogued(*each).decisions, np.array([USUAL_QUEUE_FACTORS]), range(64))[0]
+        mean_costs(*each, build_catalogue_costs(*each).decisions, np.array([USUAL_QUEUE_FACTORS]), range(64))[0]
         for each in (_congested(telemetry_period_s=1.0), _congested(telemetry_period_s=0.2))
     ]
     assert costs[0] < 1.1 * costs[1]
@@ -47,5 +47,5 @@ def test_factors_far_from_the_start_are_found() -> None:
     scenario, profile = resolve("grocery-private", None)
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
     factors = np.array([tuned_factors(scenario, profile), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
-    costs = mean_costs(scenario, profile, catalogued(scenario, profile).decisions, factors, range(64))
+    costs = mean_costs(scenario, profile, build_catalogue_costs(scenario, profile).decisions, factors, range(64))
     assert costs[0] < 1.02 * costs[1:].min()

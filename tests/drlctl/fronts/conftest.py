@@ -15,8 +15,8 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.progress import silent
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.workflows.modelling.building import add_model
-from tests.drlctl.system.test_own_models import add, node
-from tests.drlctl.system.test_right_answers import write_detector
+from tests.drlctl.client.test_right_answers import write_detector
+from tests.drlctl.operate.test_own_models import add, node
 from tests.runtime.node.test_process import serving
 
 

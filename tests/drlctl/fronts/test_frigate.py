@@ -17,17 +17,17 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
+from drlctl.client.client import Client
 from drlctl.fronts.frigate.detector import FrigateConfig
 from drlctl.fronts.frigate.protocol import to_picture
 from drlctl.fronts.frigate.server import FrigateServer
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.system.client import Client
 from tests.drlctl.fronts.conftest import device_config
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.drlctl.operate.test_own_models import node
 from tests.drlctl.processes import ENVIRONMENT, until
-from tests.drlctl.system.test_own_models import node
 from tests.runtime.node.test_process import serving
 
 pytestmark = pytest.mark.timed

@@ -23,16 +23,16 @@ from hypothesis import strategies as st
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.inference_protocol import DATATYPES
+from drlctl.monitoring import http_server
+from drlctl.monitoring.http_status import PagesConfig
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.local_site import find_free_port
+from drlctl.operate.publishing import publish
 from drlctl.runtime.keys.keyring import read_token
-from drlctl.serving import http_server
-from drlctl.serving.http_status import PagesConfig
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import prepare_site
-from drlctl.workflows.site.local_site import find_free_port
+from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
+from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until, up
-from tests.drlctl.serving.controller.test_page import browser  # noqa: F401  # a fixture
-from tests.drlctl.serving.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
 
 pytestmark = pytest.mark.timed
 

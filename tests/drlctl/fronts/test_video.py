@@ -17,13 +17,13 @@ import pytest
 from msgspec.structs import replace
 from PIL import Image
 
+from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.fronts.summary import findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.video import newest_frames, read_frames, without_password
-from drlctl.system.client import Client
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
 from tests.runtime.protocol_helpers import tiny_manifest

@@ -11,11 +11,11 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, at_speeds
 from drlctl.envs.scenario import load_scenario
+from drlctl.policy.generalist import generalist_for, within_profile
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.serving.generalist import generalist_for, within_profile
 from tests.conftest import built_model
 from tests.drlctl.bundles import generalist_bundle
 

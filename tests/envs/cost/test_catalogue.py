@@ -12,7 +12,7 @@ from drlctl.envs.cost.catalogue import (
     _chosen,
     always_included,
     build_catalogue,
-    catalogued,
+    build_catalogue_costs,
     decisions_digest,
     sample_prices,
     sample_states,
@@ -123,7 +123,7 @@ def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
     scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has no training job
     profile = shipped_profile(scenario.model)
-    validation, test = (catalogued(scenario, profile, split) for split in ("validation", "test"))
+    validation, test = (build_catalogue_costs(scenario, profile, split) for split in ("validation", "test"))
     assert test.decisions == validation.decisions
     assert test == build_cost_model(profile, scenario, validation.decisions, "test") != validation
 

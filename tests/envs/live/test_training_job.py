@@ -15,7 +15,7 @@ from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.live.training_job import LiveJob
-from drlctl.envs.make import catalogued, shipped_profile
+from drlctl.envs.make import build_catalogue_costs, shipped_profile
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -66,7 +66,7 @@ def system(digits_model: Path) -> Iterator[LiveSystem]:
 @pytest.mark.slow
 def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     """Requests and training rounds run at the same time, decided values of tau take effect, and progress is rewarded."""
-    env = OffloadEnv(system, catalogued(brief(), known(), "validation"))
+    env = OffloadEnv(system, build_catalogue_costs(brief(), known(), "validation"))
     features, _ = env.reset(seed=1)
     outcomes, training, taus, counts = list[Outcome](), 0.0, list[int](), list[float]()
     assert system.job is not None

@@ -11,13 +11,13 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from drlctl.client.client import Client
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
-from drlctl.system.client import Client
 from drlctl.workflows.jobs.beside_requests import with_times_of
 from tests.drlctl.processes import until, up
 

@@ -20,6 +20,7 @@ from drlctl.experiments.studies.fit.comparison import VersionComparison, compare
 from drlctl.experiments.studies.fit.report import fit_report
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.experiments.studies.fit.summary import summarise_fit
+from drlctl.operate.releasing import release_trained
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, FitReport, LocalSpec, Message, Revealed, Score, TauSpec, VersionOutcomes
 from drlctl.runtime.models.added.spec import add_spec
@@ -29,7 +30,6 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.model import job_of_model, save_result
 from drlctl.workflows.jobs.beside_requests import VersionReleaser
 from drlctl.workflows.jobs.version_judge import VersionJudge
-from drlctl.workflows.releasing import release_trained
 from tests.runtime.training.wires import wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("new version")]

@@ -17,6 +17,9 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.commands.fit_options import as_settings, load_site_job
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run
+from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.local_site import find_free_port
+from drlctl.operate.publishing import publish
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import RoundRecord
 from drlctl.runtime.models.added.spec import add_spec
@@ -24,9 +27,6 @@ from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.workflows.jobs.site_job import read_site_job
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import new_token, prepare_site
-from drlctl.workflows.site.local_site import find_free_port
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, use_home
 from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_answers

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.hardware import hardware_of
+from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.ranges import shortest_gap_s
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.make import make_sim
@@ -18,14 +19,13 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.variation import with_edge_load
 from drlctl.envs.workload import draw_requests
+from drlctl.policy.generalist import within_profile
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
-from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.generalist import within_profile
 from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation

@@ -9,9 +9,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
+from drlctl.policy.generalist import measure_reference, within_profile
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
@@ -20,9 +22,7 @@ from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile, reference_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
-from drlctl.serving.controller.recorder import Recorded
-from drlctl.serving.generalist import measure_reference, within_profile
-from drlctl.serving.site.releases import ReleaseFolder
+from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.controller.recorder import Recorder
 from drlctl.envs.workload import mean_rate_per_s
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.serving.controller.recorder import Recorder
-from drlctl.serving.site.folder import measured_dir
-from drlctl.serving.site.members import changing_members
-from drlctl.workflows.publishing import publish
-from drlctl.workflows.site.founding import prepare_site
+from drlctl.site.folder import measured_dir
+from drlctl.site.members import changing_members
 from drlctl.workflows.training.measured_site import measured_site, read_timelines
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until

@@ -11,7 +11,7 @@ import pytest
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.policy import NoDecision, Policy
-from drlctl.envs.cost.catalogue import catalogued
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
@@ -58,7 +58,7 @@ def short() -> Pair:
 @pytest.mark.parametrize("name", ["greedy", "cloud-only"])
 def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
-    policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), catalogued(*short))
+    policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), build_catalogue_costs(*short))
     together, one_by_one = (simulate(*short, {name: [each]}, SEEDS, policy) for each in (policy, OneByOne(policy)))
     assert (together.simulator, one_by_one.simulator) == ("compiled", "event-driven")
     for column, values in together.results[name].columns.items():
@@ -86,7 +86,7 @@ def test_all_policies_run_in_the_same_simulator() -> None:
     """Copies of greedy that the compiled simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
     scenario, profile = resolve("congested", None)
     scenario = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=30))
-    catalogue = catalogued(scenario, profile)
+    catalogue = build_catalogue_costs(scenario, profile)
     greedy = Greedy(catalogue)
     observing = Observing(catalogue)
     alone = simulate(scenario, profile, {"greedy": [greedy]}, SEEDS, greedy)
@@ -103,7 +103,7 @@ def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch:
     """Also if the compiled one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)
     scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
-    bound = Clairvoyant(scenario, short.profile, catalogued(*short).decisions, SEEDS)
+    bound = Clairvoyant(scenario, short.profile, build_catalogue_costs(*short).decisions, SEEDS)
     fast, slow = (simulate(*short, {"bound": [bound]}, SEEDS, bound, event_driven=flag) for flag in (False, True))
     assert (fast.simulator, slow.simulator) == ("compiled", "event-driven")
     assert fast.results["bound"].columns["cost"] == pytest.approx(slow.results["bound"].columns["cost"], abs=1e-6)

@@ -1,0 +1,180 @@
+"""The answer to a request, read from the model's outputs, and the errors of requests without one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+import numpy as np
+
+from drlctl.client.request_inputs import RequestInput
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
+from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
+from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
+from drlctl.runtime.inference.answers import class_probabilities
+from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.messages import Outcome, Status
+from drlctl.runtime.placement import placement
+
+NUM_CLASSES = 5
+"""Number of classes in an answer."""
+
+
+class ClassScore(msgspec.Struct, frozen=True):
+    """A class or label, and its probability."""
+
+    name: str
+    probability: float
+
+
+class FoundObject(msgspec.Struct, frozen=True):
+    """An object that a detector has found."""
+
+    name: str
+    """Name of its class; its number if the model has no names."""
+    number: int
+    """Index of its class among the network's outputs."""
+    probability: float
+    corners: tuple[float, ...]
+    """x1, y1, x2, y2 in pixels of the picture that was sent, from its top left corner when it is upright."""
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The answer to one request.  It equals only itself, so compare the fields that matter to you."""
+
+    answer: str | None
+    """Name of the most likely class.  None for a model that is no classifier."""
+    confidence: float | None
+    """Its probability."""
+    classes: tuple[ClassScore, ...]
+    """The most likely classes, at most 5.  For a model with several labels, all that are more likely than not."""
+    objects: tuple[FoundObject, ...]
+    """The objects that a detector has found, the most likely first."""
+    tensors: dict[str, np.ndarray]
+    """The model's outputs by name."""
+    notes: tuple[str, ...]
+    """The parts of the input that the model did not get, such as the sides of a cropped picture."""
+    model: str
+    """Name of the model that was asked."""
+    answered_by: str
+    """Name of the model that gave the answer: the same, or one of a task's models.  Empty if there is no answer."""
+    version: str
+    """The version of `model`.  All nodes that computed the answer have that one."""
+    computed_on: str
+    """The tiers that computed it, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
+    emulated: bool
+    """Whether the device's times are emulated."""
+    outcome: Outcome
+    """Status, decision, latency, energy and bytes of the request."""
+
+
+class RequestFailed(DrlctlError):
+    """The device has ended a request without an answer.  `answer.outcome` has the status, the decision and the times.
+
+    For an input that the device refused it is also an InvalidInput, and for a node that was lost also a PeerLost.
+    """
+
+    def __init__(self, answer: Answer) -> None:
+        super().__init__(answer)
+        self.answer = answer
+
+    def __str__(self) -> str:
+        return f"{self.answer.outcome.status}: {self.answer.outcome.message}"
+
+
+class DeadlineMissed(RequestFailed, TimeoutError):
+    """The answer was not there in time, or the nodes saw that it would not be."""
+
+
+class Overloaded(RequestFailed):
+    """A node had no room for the request, or its queue was too long for the deadline.  Send fewer, or try again later."""
+
+
+class InputRefused(RequestFailed, InvalidInput):
+    """A node could not use the input, such as a damaged picture.  If it made the outputs NaN or infinite, `answer.tensors` has them."""
+
+
+class NodeLost(RequestFailed, PeerLost):
+    """The request needed a node that was lost or is stopping."""
+
+
+_ERRORS: dict[Status, type[RequestFailed]] = {
+    "deadline": DeadlineMissed,
+    "overload": Overloaded,
+    "bad_input": InputRefused,
+    "peer_lost": NodeLost,
+    "internal": RequestFailed,
+}
+
+
+def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, emulated: bool) -> Answer:
+    """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model."""
+    is_read = outcome.status == "ok" and bool(outputs)
+    try:
+        answer = Answer(
+            answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
+            confidence=outcome.confidence,
+            classes=_most_likely(outputs, manifest) if is_read else (),
+            objects=_objects(outputs, manifest, sent) if is_read else (),
+            tensors=_by_name(outputs, manifest),
+            notes=sent.notes,
+            model=manifest.model,
+            answered_by=_answered_by(outcome, manifest),
+            version=manifest.version,
+            computed_on=_computed_on(outcome, manifest),
+            emulated=emulated,
+            outcome=outcome,
+        )
+    except (LookupError, ValueError) as exc:
+        raise MalformedMessage(f"the device's answer does not fit the outputs of {manifest.model}: {exc}") from exc
+    if outcome.status != "ok":
+        raise _ERRORS[outcome.status](answer)
+    return answer
+
+
+def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
+    if outcome.exit is None:
+        return ""
+    return manifest.models[outcome.exit] if manifest.models else manifest.model
+
+
+def _computed_on(outcome: Outcome, manifest: Manifest) -> str:
+    """After an early exit, the tiers above have not computed."""
+    if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
+        return ""
+    end = manifest.exit_ends[outcome.exit]
+    p, q = outcome.decision.cuts
+    return placement(msgspec.structs.replace(outcome.decision, cuts=(min(p, end), min(q, end)), exit=outcome.exit), manifest.exit_ends)
+
+
+def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
+    """The classes or labels of an answer, the most likely first."""
+    shares = class_probabilities(manifest, outputs)
+    if shares is None:
+        return ()
+    count = np.count_nonzero(shares >= MIN_LABEL_PROBABILITY) if manifest.answer == LABELS else NUM_CLASSES
+    return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
+
+
+def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput) -> tuple[FoundObject, ...]:
+    """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
+    picture = sent.tensors[0]
+    if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
+        return ()
+    if sent.picture_size is not None:
+        frame = manifest.frame
+        found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
+        found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size)
+    else:
+        is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
+        height, width = picture.shape[1:3] if is_turned else picture.shape[2:]
+        found = find_objects(outputs, manifest.reading, (height, width))
+    names = dict(enumerate(manifest.classes))
+    return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())
+
+
+def _by_name(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
+    texts = {own.name for own in manifest.own_outputs if own.dtype == TEXT}
+    return {name: to_texts(tensor) if name in texts else tensor for name, tensor in zip(manifest.output_names, outputs, strict=False)}

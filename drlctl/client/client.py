@@ -1,0 +1,242 @@
+"""The clients of a running system, for threads and for asyncio.  They send any input of a model, and return its answer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import queue
+import random
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from typing import Self, Unpack
+
+import numpy as np
+
+from drlctl.client.answers import Answer
+from drlctl.client.request_inputs import Data, takes_drawing
+from drlctl.client.submitter import RequestOptions, ServedModel, Submitter, check_version, checked
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import Outcome
+from drlctl.runtime.transport.local_link import LocalLink
+from drlctl.runtime.transport.multiplexer import Reply
+
+BATCH_IN_FLIGHT = 4
+"""Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
+QUICK_BYTES = 1 << 18
+"""AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
+MAX_REPEATS = 2
+"""How often a request is prepared again because the device no longer has its version of the model."""
+
+
+class Client:
+    """A connection to the device of a running system.  Any number of threads may share it.
+
+    It connects at its first request, and again after the device has restarted.
+    `address`: that of the device; by default the device that runs on this host.
+    `keys`: the folder with your key, if it is not the default one of `drlctl join`.
+    """
+
+    def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, keys)
+
+    def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
+        """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
+
+        `version`: that of a recent answer; by default that of the next request.
+        `fresh`: ask the device.  A client without requests does not hear of a new release.
+        """
+        manifest = self._submitter.model({"model": model, "version": version}, fresh=fresh).result().manifest
+        check_version(manifest, version)
+        return manifest
+
+    def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
+        """Send a request and wait for the answer.
+
+        `data`: a path, the bytes of a file, a PIL image, a camera's array uint8 [height, width, 3] of any size, the model's own
+        tensor, or a dict of such tensors by name.
+        Raises InvalidInput for data or options that do not fit, DeadlineMissed, Overloaded, RequestFailed for other requests without
+        an answer, and PeerLost if the device is not reached.
+        """
+        return self._begin(data, checked(options))()
+
+    def infer_batch(self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]) -> list[Answer]:
+        """Send a request for each item of a list, or each row of an array, and return the answers in their order.
+
+        `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
+        An item is read only when its turn comes.  Raises the first error of `infer`, and then sends no more.
+        """
+        options = checked(options)
+        answers = []
+        under_way: deque[Callable[[], Answer]] = deque()
+        for data in _items(batch, in_flight):
+            under_way.append(self._begin(data, options))
+            if len(under_way) == in_flight:
+                answers.append(under_way.popleft()())
+        return answers + [wait() for wait in under_way]
+
+    def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Answer]:
+        """Send a request, and return a function that waits for its answer."""
+        submitter = self._submitter
+        first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
+        sending = submitter.send(first)
+
+        def wait() -> Answer:
+            request = first
+            reply = sending.result()
+            for _ in range(MAX_REPEATS):
+                if (newer := submitter.follow(options, reply[0])) is None or not _is_refused(reply):
+                    break
+                request = submitter.prepare(data, options, newer.result(), first.began_at_s)
+                reply = submitter.send(request).result()
+            return request.read(reply)
+
+        return wait
+
+    def repeat(self, data: Data, rate_per_s: float, count: int, **options: Unpack[RequestOptions]) -> Iterator[Outcome]:
+        """Send the same input `count` times as a Poisson process, and yield the outcomes as they arrive, also those of failures.
+
+        No cache answers, and the default deadline is that of the running scenario.  Raises InvalidInput and PeerLost as `infer`.
+        """
+        if not rate_per_s > 0:
+            raise InvalidInput(f"the rate of requests must be positive, got {rate_per_s}")
+        options = checked(options)
+        model = self._submitter.model(options).result()
+        options |= {"deadline_s": options.get("deadline_s") or model.deadline_s, "fresh": True}
+        request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
+        ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
+        due_s = time.perf_counter()
+        num_sent = num_ended = num_repeats = 0
+        while num_ended < count:
+            try:
+                reply = ended.get(timeout=max(0.0, due_s - time.perf_counter()) if num_sent < count else None)
+            except queue.Empty:
+                self._submitter.send(request._replace(began_at_s=due_s)).add_done_callback(ended.put)
+                num_sent += 1
+                due_s += random.expovariate(rate_per_s)
+            else:
+                newer = self._submitter.follow(options, reply.result()[0])
+                if newer is not None and _is_refused(reply.result()) and num_repeats < MAX_REPEATS:
+                    newer.result()
+                    num_repeats += 1
+                    num_sent -= 1
+                else:
+                    num_repeats *= _is_refused(reply.result())
+                    num_ended += 1
+                    yield reply.result()[0]
+            if (asking := self._submitter.model(options)).done() and asking.result() is not model:
+                model = asking.result()
+                request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
+
+    def close(self) -> None:
+        """Close the connection.  Requests that are under way raise PeerLost."""
+        self._submitter.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+
+class AsyncClient:
+    """`Client` for asyncio, with the same arguments.  It reads files and resizes pictures in threads, so the event loop never waits."""
+
+    def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
+        self._submitter = Submitter(address, keys)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device is reached now."""
+        return self._submitter.is_connected
+
+    async def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
+        """As `Client.describe`."""
+        manifest = (await self._model({"model": model, "version": version}, fresh=fresh)).manifest
+        check_version(manifest, version)
+        return manifest
+
+    async def _model(self, options: RequestOptions, *, fresh: bool = False) -> ServedModel:
+        asking = self._submitter.model(options, fresh=fresh)
+        return asking.result() if asking.done() else await asyncio.wrap_future(asking)
+
+    async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
+        """As `Client.infer`.  Do not change the data until it returns.  If it is cancelled, the nodes still finish the request."""
+        wait = await self._begin(data, checked(options))
+        return await wait()
+
+    async def infer_batch(
+        self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
+    ) -> list[Answer]:
+        """As `Client.infer_batch`."""
+        options = checked(options)
+        answers = []
+        under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
+        for data in _items(batch, in_flight):
+            under_way.append(await self._begin(data, options))
+            if len(under_way) == in_flight:
+                answers.append(await under_way.popleft()())
+        return answers + [await wait() for wait in under_way]
+
+    async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
+        """Send a request, and return a function that waits for its answer."""
+        model = await self._model(options)
+        preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
+        is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
+        first = preparing() if is_quick else await asyncio.to_thread(preparing)
+        sending = self._submitter.send(first)
+
+        async def wait() -> Answer:
+            request = first
+            reply = await asyncio.wrap_future(sending)
+            for _ in range(MAX_REPEATS):
+                if (newer := self._submitter.follow(options, reply[0])) is None or not _is_refused(reply):
+                    break
+                request = await asyncio.to_thread(
+                    self._submitter.prepare, data, options, await asyncio.wrap_future(newer), first.began_at_s
+                )
+                reply = await asyncio.wrap_future(self._submitter.send(request))
+            return request.read(reply)
+
+        return wait
+
+    async def aclose(self) -> None:
+        """As `Client.close`."""
+        await asyncio.to_thread(self._submitter.close)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.aclose()
+
+
+def send_through(client: AsyncClient, local: LocalLink) -> None:
+    """Let a client in the process of its device send requests without a socket."""
+    client._submitter.local = local
+
+
+def _is_small_jpeg(data: Data) -> bool:
+    """Of such a file only the header is read, unless it is a drawing.  That takes less time than passing it to a thread."""
+    return isinstance(data, bytes | bytearray) and len(data) <= QUICK_BYTES and data.startswith(b"\xff\xd8")
+
+
+def _is_refused(reply: Reply) -> bool:
+    """Whether the device did not take the input.  One reason is that it has another version of the model by now."""
+    return reply[0].status == "bad_input"
+
+
+def _items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
+    """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
+    is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
+    if isinstance(batch, np.ndarray):
+        is_single = batch.ndim == 0 or (batch.dtype == np.uint8 and batch.ndim == 3 and batch.shape[2] in {1, 3, 4})
+    if is_single or not isinstance(batch, Iterable):
+        raise InvalidInput(f"a batch is a list of inputs, got a single {type(batch).__name__}; give that to `infer`")
+    if not isinstance(in_flight, int) or in_flight < 1:
+        raise InvalidInput(f"`in_flight` must be a whole number from 1, got {in_flight!r}")
+    return (data.copy() if isinstance(data, np.ndarray | bytearray) else data for data in batch)

@@ -1,0 +1,215 @@
+"""Conversion of a client's files, pictures and arrays to the tensors of a request."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike
+from PIL import Image
+
+from drlctl.client.pictures import load_drawing
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
+from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.models.datasets.arrays import by_example, has_dtype, in_order, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
+from drlctl.runtime.pictures import channels_first, convert_picture, read_file, read_header
+
+Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
+"""The input of one request.  docs/how-to/ask-from-python.md has all kinds."""
+
+DRAWINGS = "digits"
+"""The data set whose models expect drawings prepared by `load_drawing`."""
+
+
+class RequestInput(NamedTuple):
+    """The input of a request."""
+
+    tensors: list[np.ndarray]
+    """They share no memory with the caller's data, which may change while the request is under way."""
+    picture_size: tuple[int, int] | None = None
+    """Width and height of a picture before it was resized."""
+    notes: tuple[str, ...] = ()
+    """The parts of the data that the model does not get."""
+
+
+def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False) -> RequestInput:
+    """The input of a request to the model.
+
+    `index`: the example to take from a file of arrays.  `ink`: prepare a picture as a drawing; None: if the model was trained on `digits`.
+    `bgr`: the channels of a camera's array are in OpenCV's order.
+    Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
+    """
+    is_drawing = takes_drawing(manifest, ink)
+    if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
+        data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
+    if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
+        raise InvalidTensor("`bgr` is for a camera's array, but a file or a PIL image knows the order of its colours")
+    if isinstance(data, str | os.PathLike):
+        return _from_file(Path(data), manifest, index, is_drawing)
+    if isinstance(data, bytes | bytearray | memoryview):
+        return _from_content(bytes(data), manifest, is_drawing)
+    if isinstance(data, Image.Image):
+        return _from_image(data, manifest, is_drawing)
+    by_name = {str(name): tensor for name, tensor in data.items()} if isinstance(data, Mapping) else {"input": data}
+    given = in_order(by_name, manifest.input_names, "the request")
+    first = _as_array(given[0])
+    if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
+        if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
+            return _from_content(first.tobytes(), manifest, is_drawing)
+        if _is_frame(first, manifest):
+            return _from_image(_to_image(first, bgr), manifest, is_drawing)
+    if bgr:
+        raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
+    return RequestInput([_fitted(*each, manifest) for each in zip(given, _types(manifest, first), strict=True)])
+
+
+def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
+    """Whether a picture is prepared as a drawing.  `ink` as in `to_input`."""
+    return manifest.dataset == DRAWINGS if ink is None else ink
+
+
+# ---------------------------------------------------------------- files
+
+
+def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> RequestInput:
+    if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
+        return _from_sound(path, manifest)
+    if not is_array_file(path):
+        _check_takes_pictures(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
+        return RequestInput([load_drawing(path, manifest.input)]) if is_drawing else _from_picture_file(read_file(path), manifest)
+    found = read_arrays(path, manifest.input_names)
+    columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
+    count = len(columns[0])
+    if not 0 <= index < count:
+        raise InvalidInput(f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}")
+    notes = (f"the model got example {index} of the file's {count}",) if count > 1 else ()
+    return RequestInput([np.asarray(column[index]) for column in columns], notes=notes)
+
+
+def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> RequestInput:
+    """The bytes of a file."""
+    if manifest.sampling_rate_hz:
+        return _from_sound(content, manifest)
+    _check_takes_pictures(manifest, "bytes")
+    if is_drawing:
+        return RequestInput([load_drawing(content, manifest.input)])
+    return _from_picture_file(np.frombuffer(content, np.uint8), manifest)
+
+
+def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
+    """All samples if the model takes any number of them, else as many as it takes."""
+    samples = read_samples(file, manifest.sampling_rate_hz)
+    whole = (*manifest.input.shape[:-1], len(samples))
+    shape = whole if manifest.own_inputs and manifest.own_inputs[0].allows(whole) else manifest.input.shape
+    tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
+    if tensor.size >= len(samples):
+        return RequestInput([tensor])
+    kept_s, length_s = (count / manifest.sampling_rate_hz for count in (tensor.size, len(samples)))
+    return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
+
+
+# ---------------------------------------------------------------- pictures
+
+
+def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
+    """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
+    width, height, is_animated = read_header(content.data)
+    frames = ("the model saw only the first of the file's frames",) if is_animated else ()
+    return RequestInput([content], (width, height), (*_crop_notes(manifest, width, height), *frames))
+
+
+def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
+    """A picture in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
+    _check_takes_pictures(manifest, "pictures")
+    if is_drawing:
+        return RequestInput([load_drawing(image, manifest.input)])
+    upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
+    pixels = np.ascontiguousarray(channels_first(manifest.frame.fit(upright)))[None]
+    return RequestInput([pixels], upright.size, _crop_notes(manifest, *upright.size))
+
+
+def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
+    """Whether an array is a picture as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
+    return array.ndim == 2 or (array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:])
+
+
+def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
+    if frame.ndim == 2 or frame.shape[2] == 1:
+        return Image.fromarray(frame.reshape(frame.shape[:2]))
+    image = Image.fromarray(frame)
+    if not bgr:
+        return image
+    blue, green, red, *alpha = image.split()
+    return Image.merge(image.mode, (red, green, blue, *alpha))
+
+
+def _crop_notes(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
+    share = manifest.frame.seen_share(width, height)
+    return (f"the model saw only the centre, {share:.0%} of the picture",) if share < 0.995 else ()
+
+
+def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the arrays") -> None:
+    if manifest.pictures is None:
+        expected = ", ".join(f"{own.name} {own}" for own in _types(manifest, np.empty(0)))
+        raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}")
+
+
+# ---------------------------------------------------------------- arrays
+
+
+def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
+    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
+    are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
+    return manifest.own_inputs if manifest.own_inputs and not are_pixels else manifest.input_types
+
+
+def _as_array(data: Any) -> np.ndarray:
+    """Arrays of numpy, tensors of PyTorch and nested lists, with numbers or texts."""
+    try:
+        array = np.asarray(data)
+    except (TypeError, ValueError, RuntimeError) as exc:  # such as for a tensor on a GPU
+        raise InvalidTensor(f"cannot make an array of the {type(data).__name__}: {exc}") from exc
+    if array.dtype.kind == "O" and not all(isinstance(each, str) for each in array.flat):
+        raise InvalidTensor(
+            f"expected a path, the bytes of a file, a PIL image, an array, or a dict of arrays, got {type(data).__name__};"
+            " `infer_batch` takes several"
+        )
+    return array
+
+
+def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
+    """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
+    tensor = _as_array(data)
+    may_be_pixels = hasattr(data, "dtype") or manifest.pictures is not None
+    fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
+    if not own.allows(fitted.shape) or not has_dtype(fitted, own):
+        hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`" if manifest.pictures is not None else ""
+        raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
+    return to_message(fitted)
+
+
+def _with_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
+    """A copy.  Floats get the input's precision, and integers its width if they fit.
+
+    Integers that `may_be_pixels` do not become floats, because the model would get them without its normalisation.
+    """
+    wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
+    is_whole = tensor.dtype.kind in "iu"
+    if wanted.kind == "f" and (tensor.dtype.kind == "f" or (is_whole and not may_be_pixels)):
+        try:
+            with np.errstate(over="raise"):
+                return tensor.astype(wanted)
+        except FloatingPointError as exc:
+            raise InvalidTensor(f"input {own.name!r} has values that are too large for {wanted}") from exc
+    if wanted.kind in "iu" and is_whole and np.array_equal(narrowed := tensor.astype(wanted), tensor):
+        return narrowed
+    return tensor.copy()
+
+
+def _describe(tensor: np.ndarray) -> str:
+    return f"{tensor.dtype}{list(tensor.shape)}"

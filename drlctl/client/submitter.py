@@ -1,0 +1,298 @@
+"""Submission of a client's requests: their options, their preparation for a model, and the connection to the device."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple, TypedDict
+
+import msgspec
+import numpy as np
+
+from drlctl.client.answers import Answer, read_answer
+from drlctl.client.inference import parse_decision, served_model
+from drlctl.client.request_inputs import Data, RequestInput, to_input
+from drlctl.runtime.artifacts.fetch import fetch_manifest
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.messages import Outcome, Submit
+from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
+from drlctl.runtime.transport.local_link import LocalLink
+from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+from drlctl.site.local_nodes import find_device
+
+DEADLINE_S = 2.0
+"""Default deadline of a request to a device that tells none."""
+NUM_VERSIONS = 8
+"""Descriptions of versions that a client keeps."""
+ASK_AGAIN_S = 1.0
+"""Shortest time between two questions whether the device has another version by now, if no outcome has said so."""
+
+
+class RequestOptions(TypedDict, total=False):
+    """The keywords of `infer` and `infer_batch`.  All are optional."""
+
+    model: str
+    """One of the device's models; by default the one that was its first when the client connected."""
+    version: str
+    """Fail unless this version of the model answers; by default the client follows the device's releases."""
+    deadline_s: Positive | None
+    """Time from the call until the device has the answer; by default the site's `workload.deadline_s`, at least 2 s with emulation."""
+    stream: str
+    """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
+    frame_at_s: NotNegative | None
+    """Time of the frame in its stream, such as in a video file; by default the time of its arrival.  The frame filter uses it."""
+    tenant: str
+    """The tenant whose share of the nodes the request uses; by default the first."""
+    max_similarity: Fraction
+    """Privacy limit, 0 to 1: how much of the picture may be rebuilt from what leaves the device.  With 0, nothing leaves it."""
+    decision: str
+    """Like 'int8 x1 d2-e5'; by default the system decides."""
+    fresh: bool
+    """Use no cached result."""
+    label: str
+    """Name of the right class, if you know it.  The live page then shows the share of wrong answers."""
+    bgr: bool
+    """The channels of a camera's array are in OpenCV's order: blue, green, red."""
+    index: int
+    """The example to take from a file of arrays."""
+    ink: bool | None
+    """Prepare a picture as a drawing of a digit; by default only for models of the data set `digits`."""
+
+
+class ServedModel(NamedTuple):
+    """A model of the device, with the settings that a client needs for its requests."""
+
+    manifest: Manifest
+    emulated: bool
+    deadline_s: float
+    """That of the site's description."""
+    num_breaks: int
+    """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
+
+    @property
+    def default_deadline_s(self) -> float:
+        """The deadline of a request that names none.  An emulated scenario's is so tight that a single try would often miss it."""
+        if self.emulated:
+            return max(DEADLINE_S, self.deadline_s)
+        return self.deadline_s
+
+
+class PreparedRequest(NamedTuple):
+    """A request that is ready to be sent."""
+
+    model: ServedModel
+    submit: Submit
+    input: RequestInput
+    began_at_s: float
+    """Start of its deadline, by `perf_counter`."""
+
+    def without_outputs(self) -> PreparedRequest:
+        """The same request, but the device does not send the model's outputs back."""
+        return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
+
+    def read(self, reply: Reply) -> Answer:
+        """The answer in the device's reply.  Raises as `read_answer`."""
+        return read_answer(*reply, self.model.manifest, self.input, self.model.emulated)
+
+
+def checked(options: RequestOptions) -> RequestOptions:
+    """The options with Python's own types.  Raises InvalidInput for an unknown name, or a wrong type or range."""
+    if unknown := options.keys() - RequestOptions.__optional_keys__:
+        raise InvalidInput(unknown_name("option", min(unknown), RequestOptions.__annotations__))
+    plain = {name: value.item() if isinstance(value, np.generic) else value for name, value in options.items()}
+    try:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=RequestOptions)
+    except (TypeError, ValueError, OverflowError) as exc:
+        raise InvalidInput(f"invalid option of a request: {exc}") from exc
+
+
+def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+    """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
+    manifest = model.manifest
+    decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
+    try:
+        submit = Submit(
+            request_id=0,
+            model=manifest.model,
+            version=manifest.version,
+            deadline_s=options.get("deadline_s") or model.default_deadline_s,
+            decision=decision,
+            tenant=options.get("tenant", ""),
+            stream=options.get("stream", ""),
+            frame_at_s=options.get("frame_at_s"),
+            fresh=options.get("fresh", False),
+            max_similarity=options.get("max_similarity", 1.0),
+            with_output=True,
+            label=options.get("label", ""),
+        )
+    except ValueError as exc:
+        raise InvalidInput(f"invalid option of a request: {exc}") from exc
+    sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
+    return PreparedRequest(model, submit, sent, began_at_s)
+
+
+class Submitter:
+    """A client's connection, and a cache of the device's model descriptions.  The arguments are those of `Client`.
+
+    Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
+    """
+
+    def __init__(self, address: str, keys: str | Path | None = None) -> None:
+        self._locate: Callable[[], str] = lambda: address or find_device()
+        self._keys = str(keys or "")
+        self._models: dict[str, ServedModel] = {}
+        """By the name that callers give."""
+        self._versions: dict[str, ServedModel] = {}
+        """The latest descriptions, by version.  It is replaced as a whole."""
+        self._asked_at_s = 0.0
+        self._asking: dict[str, Future[ServedModel]] = {}
+        self._connection: Multiplexer | None = None
+        self.local: LocalLink | None = None
+        """Takes the requests if the device runs in this process."""
+        self._connecting = threading.Lock()
+        self._pid = 0
+        self._is_closed = False
+
+    def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
+        """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
+
+        `fresh`: ask again, unless that was done within ASK_AGAIN_S.  So it does for a version that it does not know.
+        The future's errors are PeerLost, UnknownModel, NotAllowed, InvalidConfig for an address that cannot be used, and InvalidInput
+        for a node that is no device.  Raises InvalidInput in a process that has inherited the connection.
+        """
+        if self._pid not in (0, os.getpid()):
+            raise InvalidInput("this client was connected before the process forked; make a client in each process")
+        name = options.get("model", "")
+        if (known := self._models.get(name)) is None or self._may_have_changed(known):
+            return self._ask_aside(name)
+        if version := options.get("version"):
+            named = self._versions.get(version)
+            if named is not None and named.manifest.model == known.manifest.model:
+                return _done(named)
+        return self._ask_aside(name) if (fresh or version) and self._may_ask_again else _done(known)
+
+    @property
+    def _may_ask_again(self) -> bool:
+        return self.is_connected and time.monotonic() - self._asked_at_s > ASK_AGAIN_S
+
+    def prepare(self, data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+        """The request for these data and checked options.  If they fit only another known version of the model, it is for that one.
+
+        Raises InvalidInput if they fit none, and UnknownModel if the options name another version.
+        """
+        manifest = model.manifest
+        if wanted := options.get("version"):
+            check_version(manifest, wanted)
+            return _prepare(data, options, model, began_at_s)
+        try:
+            return _prepare(data, options, model, began_at_s)
+        except InvalidInput:
+            for other in reversed(self._versions.values()):
+                if other.manifest.model == manifest.model and other.manifest.version != manifest.version:
+                    with suppress(InvalidInput):
+                        return _prepare(data, options, other, began_at_s)
+            if self._may_ask_again:
+                self._ask_aside(options.get("model", ""))
+            raise
+
+    def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
+        """Use the version that an outcome names for the next requests, as soon as its description is here.  None if it names none."""
+        if not outcome.next_version or options.get("version"):
+            return None
+        name = options.get("model", "")
+        if (known := self._versions.get(outcome.next_version)) is None:
+            return self._ask_aside(name)
+        self._models[name] = known
+        return _done(known)
+
+    def _ask_aside(self, name: str) -> Future[ServedModel]:
+        future: Future[ServedModel] = Future()
+        future.set_running_or_notify_cancel()
+        asking = self._asking.setdefault(name, future)
+        if asking is future:
+            self._asked_at_s = time.monotonic()
+            threading.Thread(target=self._learn, args=(name,), name="drlctl models", daemon=True).start()
+        return asking
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device is reached now."""
+        return self._connection is not None and self._connection.is_connected
+
+    def send(self, request: PreparedRequest) -> Future[Reply]:
+        """Send a request, as `Multiplexer.send`."""
+        assert self._connection is not None, "it was made before the request's model was known"
+        return (self.local or self._connection).send(request.submit, request.input.tensors, request.began_at_s)
+
+    def close(self) -> None:
+        """Close the connection.  Safe to call twice."""
+        self._is_closed = True
+        if self._connection is not None:
+            _close(self._connection, self._pid)
+
+    def _may_have_changed(self, model: ServedModel) -> bool:
+        assert self._connection is not None, "it was made before the model was known"
+        return self._connection.is_connected and self._connection.num_breaks != model.num_breaks
+
+    def _learn(self, name: str) -> None:
+        try:
+            known = self._models.get(name)
+            model = self._ask(known.manifest.model if known is not None else name)
+            version = model.manifest.version
+            others = [(key, one) for key, one in self._versions.items() if key != version]
+            self._versions = {
+                key: one._replace(num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
+            }
+            self._models[name] = model
+        except Exception as exc:  # noqa: BLE001  # the callers get it
+            self._asking.pop(name).set_exception(exc)
+        else:
+            self._asking.pop(name).set_result(model)
+
+    def _ask(self, name: str) -> ServedModel:
+        num_breaks = self._connect().num_breaks
+        address = self._locate()
+        with Context(self._keys) as context, Session(context, address) as session:
+            status = session.status()
+            first = served_model(status, address)
+            if name and name not in status.models:
+                raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
+            manifest = fetch_manifest(session, name or first)
+        return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, num_breaks)
+
+    def _connect(self) -> Multiplexer:
+        with self._connecting:
+            if self._connection is None:
+                self._pid = os.getpid()
+                self._connection = Multiplexer(self._locate, self._keys)
+                weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
+        if self._is_closed:
+            self._connection.close()
+            raise PeerLost("the client is closed")
+        return self._connection
+
+
+def check_version(manifest: Manifest, version: str) -> None:
+    """Raise UnknownModel unless the device's model has this version.  Empty: any."""
+    if version not in ("", manifest.version):
+        raise UnknownModel(f"the device has only version {manifest.version} of {manifest.model}")
+
+
+def _done(model: ServedModel) -> Future[ServedModel]:
+    future: Future[ServedModel] = Future()
+    future.set_result(model)
+    return future
+
+
+def _close(connection: Multiplexer, pid: int) -> None:
+    if os.getpid() == pid:  # a forked process has the sockets, but not the thread
+        connection.close()

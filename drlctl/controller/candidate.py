@@ -1,0 +1,105 @@
+"""A release on its way into use: the nodes fetch it, and then it has a trial if it needs one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Literal
+
+from msgspec.structs import replace
+
+from drlctl.controller.trial import Trial, TrialState
+from drlctl.envs import objective
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.release import StoredRelease
+from drlctl.runtime.messages import DecisionOrigin, Ended, Outcome, ReleaseRef
+from drlctl.site.description import parse_description
+from drlctl.site.releases import RolloutMode
+
+NO_REQUESTS_S = 5.0
+"""After this time without a request, a trial says that it waits for those of a device."""
+FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
+"""The reasons for which the fallback replaces a decision.  A policy that keeps choosing an absent tier has the last."""
+
+
+class LoadedRelease:
+    """A release with its policies, by model.  The controller needs them to price and to explain requests."""
+
+    def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
+        self.release, self.file = stored
+        self.scenario = parse_description(self.release.description)
+        self.policies = policies
+        self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
+
+    def ref(self) -> ReleaseRef:
+        """The release and the limit for drift, as a Rollout names them."""
+        file = self.file
+        return ReleaseRef(number=self.release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=self.scenario.site.max_drift)
+
+    def find_policy(self, origin: DecisionOrigin) -> ModelPolicy | None:
+        """The policy that had this request; None if it is not of this release."""
+        policy = self.policies.get(origin.observation.model)
+        return policy if policy is not None and policy.digest == origin.digest else None
+
+
+class Candidate:
+    """A release that should replace `present`.  `state`: of its trial before the controller's restart.
+
+    A trial prices the requests of both sides with the candidate's weights, because those say what the owner wants now.
+    """
+
+    def __init__(self, loaded: LoadedRelease, present: LoadedRelease, mode: RolloutMode, state: TrialState | None = None) -> None:
+        self.loaded = loaded
+        self.number = loaded.release.number
+        self.name = f"release {self.number}"
+        before = present.release.versions
+        after = loaded.release.versions
+        self.needs_fetching = not after.items() <= before.items() or any(policy.chooser for policy in loaded.policies.values())
+        """Whether nodes may need long to make it ready, or may refuse it."""
+        self._tested: dict[str, RequestComparer] = {}
+        """The models whose requests can show a difference, each with the prices of its present policy."""
+        for model, new in loaded.policies.items():
+            old = present.policies.get(model)
+            if old is not None and (old.digest, before.get(model)) != (new.digest, after.get(model)):
+                self._tested[model] = RequestComparer(replace(old.cost_model, objective=new.cost_model.objective))
+        self.mode: RolloutMode = "direct" if mode == "trial" and not self._tested else mode
+        self.trial: Trial | None = None
+        """None while the nodes fetch it."""
+        self.silent: list[str] = []
+        """The devices that have lately had no request for its trial."""
+        self._counted_at_s: dict[str, float] = {}
+        if state is not None:
+            self.begin_trial(state)
+
+    def begin_trial(self, state: TrialState | None = None) -> None:
+        """The nodes are ready."""
+        models = [policy.cost_model for policy in self.loaded.policies.values()]
+        miss_costs = [objective.cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models]
+        self.trial = Trial(max(miss_costs), state)
+
+    @property
+    def phase(self) -> Literal["fetching", "trial"]:
+        """How far it is."""
+        return "fetching" if self.trial is None else "trial"
+
+    def find_silent(self, devices: Collection[str], at_s: float) -> None:
+        """Set `silent`, given the names of the connected devices."""
+        if self.trial is not None:
+            self._counted_at_s = {name: self._counted_at_s.get(name, at_s) for name in devices}
+            self.silent = [name for name, counted_at_s in self._counted_at_s.items() if at_s - counted_at_s >= NO_REQUESTS_S]
+
+    def count(self, device: str, ended: Ended, origin: DecisionOrigin, at_s: float) -> None:
+        """Count a request for the trial, without the cost of the wrong answers that its version gives at its best.
+
+        Two versions may have been tested on different examples.  And a large constant would hide that one of them is much slower.
+        """
+        model = origin.observation.model
+        if self.trial is None or model not in self._tested:
+            return
+        self._counted_at_s[device] = at_s
+        comparer = self.loaded.comparers[model] if self.loaded.find_policy(origin) else self._tested[model]
+        cost = comparer.cost(ended)
+        if ended.status == "ok":
+            cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)
+        is_decided = origin.reason not in FAILURES_OF_POLICY
+        self.trial.add(device, model, origin.turn, cost, has_failed=ended.status != "ok", is_decided=is_decided)

@@ -1,0 +1,324 @@
+"""The controller daemon: sockets, signals and HTTP around `Supervisor`.
+
+    one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a change > poll
+    each second   look for an order of the operator; save the state of the rollout
+    two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
+    SIGTERM       save the state and stop; the devices go on deciding
+
+Signal handlers only set a flag and wake the loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import os
+import platform
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from drlctl.controller.file_server import FileServer
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.page.routes import page_routes
+from drlctl.controller.recorder import Recorder
+from drlctl.controller.release_keeper import ReleaseKeeper
+from drlctl.controller.release_source import ReleaseSource
+from drlctl.controller.roster import Sender
+from drlctl.controller.shares import TimeShares
+from drlctl.controller.summary import troubles_of, with_devices
+from drlctl.controller.supervisor import Supervisor
+from drlctl.monitoring.http_status import PagesConfig
+from drlctl.monitoring.systemd import notifying
+from drlctl.runtime.errors import MalformedMessage, OtherVersion
+from drlctl.runtime.host.limits import allow_open_files
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.messages import (
+    ChunkQuery,
+    ControllerReport,
+    DeviceAnswer,
+    DeviceCall,
+    DeviceReport,
+    JoinQuery,
+    MembershipQuery,
+    Message,
+    NodeReport,
+    Ping,
+    Pong,
+    Refused,
+    StatusQuery,
+)
+from drlctl.runtime.protocol.reports.other_versions import OtherVersions
+from drlctl.runtime.transport.codecs.raw import Frame
+from drlctl.runtime.transport.compatibility import NOTICE
+from drlctl.runtime.transport.frames import to_frames, unseal
+from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
+from drlctl.site.folder import measured_dir
+from drlctl.site.members import read_members
+from drlctl.site.registry import Registry
+from drlctl.site.relay import Relay
+
+log = logging.getLogger(__name__)
+
+BATCH = 64
+"""Messages that are answered before the loop checks signals."""
+IDLE_S = 0.5
+"""Longest time between two iterations of the loop."""
+LIVE_S = 5.0
+"""Time without an iteration after which the loop counts as hung: ten idle periods."""
+CHECK_S = 1.0
+"""Time between two looks for silent nodes and for new releases."""
+MAX_KEPT_BYTES = 4096
+"""The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
+BEHIND_S = 5.0
+"""If messages have waited without a break for this time, the controller reads less of each report until none waits."""
+MAX_UNREAD = 16
+"""Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
+STRANGER_BYTES = 24 << 20
+"""The budget of all peers that are not yet trusted.  1,000 devices that connect at once to a busy controller need half of it."""
+
+
+class Daemon:
+    """The controller of the site in a folder."""
+
+    def __init__(self, site: Path) -> None:
+        """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
+        members = read_members(site)
+        self._listen = members.listen
+        self._keys = site / "keys"
+        self._pages = PagesConfig(address=members.http, keys=self._keys, certificate=self._keys / "http.pem")
+        if members.has_open_pages:
+            self._pages = PagesConfig(address=members.http)
+        self._page = ""
+        self.metrics = Metrics(self.ready)
+        self._registry = Registry(site)
+        self._recorder = Recorder(measured_dir(site))
+        self._source = ReleaseSource(site)
+        self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
+        self._rollout = self._supervisor.rollout()
+        """As the nodes were last told."""
+        self._other_versions = OtherVersions("the controller")
+        self._shares = TimeShares()
+        self._relay = Relay()
+        self._waker = Waker()
+        self._releases = ReleaseKeeper(self._source, self._supervisor, self._waker.wake)
+        self._files = FileServer(self._source.folder.store, self._waker.wake)
+        self._is_stopping = False
+        self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
+
+    def run(self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False) -> None:
+        """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
+        allow_open_files()
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(stopping_on_signals(self._stop))  # first, so that no signal interrupts the closing
+            stack.callback(self._waker.close)
+            stack.callback(self._source.close)
+            stack.callback(self._releases.close)
+            stack.callback(self._files.close)
+            stack.callback(self._recorder.close)
+            page = page_routes(self._supervisor, self.ready)
+            context = stack.enter_context(Context(str(self._keys)))
+            router = stack.enter_context(
+                contextlib.closing(context.router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
+            )
+            http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
+            self._page = _for_others(http.address)
+            parent = Descriptor(0) if exit_with_parent else None
+            poller = Poller([router, self._waker, *([parent] if parent else [])])
+            self._releases.save()
+            announce({"ready": True, "address": router.address, "http": http.address, "policies": self._list_policies()})
+            stack.enter_context(notifying(self))
+            gc.collect()
+            gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
+            self._loop(router, poller, parent)
+
+    # ------------------------------------------------------------ status pages
+
+    def live(self) -> bool:
+        """Whether the loop runs."""
+        return time.monotonic() - self._ticked_at_s < LIVE_S
+
+    def ready(self) -> bool:
+        """Whether the loop runs and the daemon is not stopping."""
+        return not self._is_stopping and self.live()
+
+    def status(self) -> dict[str, object]:
+        """The content of /status."""
+        return {
+            "ready": self.ready(),
+            "live": self.live(),
+            "pid": os.getpid(),
+            "policies": self._list_policies(),
+            "decisions": self.metrics.decisions.totals(),
+            "troubles": troubles_of(self._supervisor, self._registry),
+            "limits": self.metrics.limits.sentences(time.monotonic()),
+            "drift": msgspec.to_builtins(self._supervisor.drift),
+            "software": SOFTWARE_VERSION,
+            "upgrades": self._other_versions.sentences(time.monotonic()),
+            "rollout": msgspec.to_builtins(self._supervisor.view),
+        }
+
+    def exposition(self) -> bytes:
+        """The content of /metrics."""
+        self.metrics.set_policies(self._list_policies())
+        self.metrics.drift(self._supervisor.drift.values())
+        self.metrics.troubled.set(len(troubles_of(self._supervisor, self._registry)))
+        return self.metrics.exposition()
+
+    # ------------------------------------------------------------ the loop
+
+    def _loop(self, router: Router, poller: Poller, parent: Descriptor | None) -> None:
+        while not self._is_stopping:
+            ready = poller.wait(IDLE_S)
+            self._ticked_at_s = time.monotonic()
+            if parent is not None and parent in ready and not os.read(0, 4096):
+                return
+            if self._waker in ready:
+                self._waker.clear()
+                self._releases.take_loaded()
+                for answer in self._files.answers():
+                    self._send(router, *answer)
+                self._roll_out(router)
+            self._serve(router)
+            if self._ticked_at_s - self._checked_at_s >= CHECK_S:
+                self._check(router)
+                self._roll_out(router)
+
+    def _check(self, router: Router) -> None:
+        self._checked_at_s = self._ticked_at_s
+        self._supervisor.tick(self._ticked_at_s, self._ticked_at_s - self._caught_up_at_s)
+        if number := router.take_num_displaced():
+            self.metrics.limits.reach("files", self._ticked_at_s, number)
+        self._follow_members(router)
+        self._releases.check()
+        self._releases.save()
+
+    def _follow_members(self, router: Router) -> None:
+        """Tell the machines of a site what has changed for them, and forget the removed ones."""
+        for change in self._registry.changes(has_direct_route=self._supervisor.loaded.scenario.topology.has_direct_route):
+            self._send(router, *change)
+        self._supervisor.forget(self._registry.removed)
+
+    def _serve(self, router: Router) -> None:
+        for _ in range(BATCH):
+            received = router.recv()
+            if received is None:
+                self._shares.clear()
+                self._caught_up_at_s = self._ticked_at_s
+                return
+            name = Sender(received[0], router.sender).bound_name
+            if not name:  # the operator's own commands have no limit
+                self._answer(router, *received)
+            elif not self._shares.is_used_up(name, began_at_s := time.monotonic()):
+                self._answer(router, *received)
+                self._shares.spend(name, time.monotonic() - began_at_s)
+
+    def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
+        try:
+            message, payload = unseal(frames)  # tensors stay encoded, because decoding them may take long
+        except OtherVersion as exc:
+            self._refuse_version(router, Sender(peer, router.sender), exc)
+            return
+        except MalformedMessage:
+            self.metrics.malformed.inc()
+            return  # without a request id there is no answer
+        sender = Sender(peer, router.sender)
+        holder = router.sender
+        assert holder is not None, "the router has keys"
+        if isinstance(message, JoinQuery | MembershipQuery):
+            self._follow_members(router)  # a command on this host may have added the machine a moment ago
+            self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
+            self._follow_members(router)  # so that its peers know a new machine before it connects
+            self._relay.connect(router, holder.name, peer)
+        elif refusal := self._registry.refusal(holder, message):
+            self._refuse(router, peer, message, refusal)
+        elif isinstance(message, DeviceCall | DeviceAnswer):
+            self._relay.forward(router, holder, peer, message, frames)
+        elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
+            self._follow_members(router)
+            self._send(router, peer, self._report(message.request_id))
+        elif "peer" not in holder.roles:
+            self._refuse(router, peer, message, f"{holder.name} is no machine of this site, and may only ask for its status")
+        elif isinstance(message, DeviceReport) and not payload.specs:
+            is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
+            self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
+            self._send(router, peer, self._supervisor.rollout(sender))
+            self._roll_out(router)
+        elif isinstance(message, NodeReport) and not payload.specs:
+            self._supervisor.read_node(sender, message, self._ticked_at_s)
+            self._send(router, peer, self._supervisor.rollout(sender))
+            self._roll_out(router)
+        elif isinstance(message, ChunkQuery) and not payload.specs:
+            self._files.ask(sender.device_id, peer, message)
+        elif isinstance(message, Ping) and not payload.specs:
+            self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
+        else:
+            text = f"a controller takes reports and queries without tensors, got {type(message).__name__} with {len(payload.specs)}"
+            self._refuse(router, peer, message, text)
+
+    def _read(self, sender: Sender, report: DeviceReport) -> None:
+        try:
+            self._supervisor.read(sender, report, self._ticked_at_s, is_behind=self._ticked_at_s - self._caught_up_at_s > BEHIND_S)
+        except Exception:  # whatever a report causes, the controller goes on
+            self.metrics.malformed.inc()
+            log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
+
+    def _roll_out(self, router: Router) -> None:
+        """Tell all nodes at once if the releases or the turn have changed.  Other releases are saved first."""
+        if (rollout := self._supervisor.rollout()) == self._rollout:
+            return
+        if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):
+            self._releases.save()
+            for connection in self._supervisor.holdings.servers():
+                self._send(router, connection, rollout)
+        self._rollout = rollout
+        for device in self._supervisor.devices.values():
+            self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
+
+    def _report(self, request_id: int) -> ControllerReport:
+        own = ControllerReport(
+            request_id=request_id,
+            pid=os.getpid(),
+            stopping=self._is_stopping,
+            decisions=self.metrics.decisions.totals(),
+            page=self._page,
+            software=SOFTWARE_VERSION,
+            upgrades=self._other_versions.sentences(self._ticked_at_s),
+        )
+        return with_devices(own, self._supervisor, self._registry, self._ticked_at_s)
+
+    def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
+        """Refuse a valid message that is not for a controller, if it has a request id."""
+        self.metrics.malformed.inc()
+        request_id = getattr(message, "request_id", None)
+        if request_id is not None:
+            self._send(router, peer, Refused(request_id=request_id, message=text))
+
+    def _refuse_version(self, router: Router, sender: Sender, error: OtherVersion) -> None:
+        self.metrics.malformed.inc()
+        router.send(sender.connection, [NOTICE])
+        for note in self._other_versions.add(sender.bound_name, sender.bound_name or "a node or command", error, self._ticked_at_s):
+            log_state(note.text, note.details, note.level)
+
+    def _send(self, router: Router, peer: bytes, message: Message, tensors: Sequence[np.ndarray] = ()) -> None:
+        if not router.send(peer, to_frames(message, tensors)):
+            self.metrics.undeliverable.inc()
+
+    def _stop(self) -> None:
+        self._is_stopping = True
+        self._waker.wake()
+
+    def _list_policies(self) -> dict[str, str]:
+        return {model: policy.digest for model, policy in self._supervisor.loaded.policies.items()}
+
+
+def _for_others(address: str) -> str:
+    """The address of a page, with this host's name in place of one that means all its interfaces."""
+    scheme, _, place = address.partition("://")
+    return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}" if is_wildcard(address) else address

@@ -1,0 +1,94 @@
+"""Prometheus metrics of the daemon, in base units.  No label has unbounded values."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, Summary, generate_latest
+
+from drlctl.controller.limits import Limits
+from drlctl.runtime.messages import PARTS, Drift, Reason
+
+REASONS: dict[Reason, str] = {
+    "policy": "The policy decided.",
+    "drift": "The queue price decided with measured speeds, because the device's drift is beyond `site.max_drift`.",
+    "no_decision": "The policy raised an error, or its network gave a value that is not finite.",
+    "bad_decision": "The device could not carry out the decision, or it exceeded the limit for privacy or for changed answers.",
+    "peer_lost": "The request was lost with a node above, and decided again.",
+    "overdue": "The answer from above was overdue, and the device's own computation came first, or the request ended without an answer.",
+    "late_decision": "The policy did not answer within `decision_budget_s`.",
+    "no_policy": "The device had no policy for the model.",
+}
+"""Reason -> its meaning."""
+DECISIONS = (("policy", "policy"), *(("fallback", reason) for reason in REASONS if reason != "policy"))
+"""The usual pairs of `by` and `reason` in devices' reports."""
+
+
+CANDIDATE_RESULTS = ("accepted", "rolled_back", "refused")
+
+
+class _ByReason:
+    """A counter with the labels `by` and `reason`.  The `usual` pairs are there from the start."""
+
+    def __init__(self, counter: Counter, usual: Iterable[tuple[str, str]]) -> None:
+        self._counter = counter
+        self._usual = {pair: counter.labels(*pair) for pair in usual}
+
+    def count(self, by: str, reason: str) -> None:
+        (self._usual.get((by, reason)) or self._counter.labels(by, reason)).inc()
+
+    def totals(self) -> dict[str, int]:
+        """`by/reason` -> its count, unless that is 0."""
+        (family,) = self._counter.collect()
+        counts = [sample for sample in family.samples if sample.name.endswith("_total") and sample.value]
+        return {"{by}/{reason}".format(**sample.labels): int(sample.value) for sample in counts}
+
+
+class Metrics:
+    """The daemon's counters.  All methods are thread-safe."""
+
+    def __init__(self, ready: Callable[[], bool]) -> None:
+        self.registry = CollectorRegistry()
+        ProcessCollector(registry=self.registry)
+        decisions = "Decisions that devices have carried out and reported"
+        self.decisions = _ByReason(Counter("drlctl_decisions", decisions, ("by", "reason"), registry=self.registry), DECISIONS)
+        self.malformed = Counter("drlctl_malformed", "Messages that are damaged or not for a controller", registry=self.registry)
+        self.undeliverable = Counter(
+            "drlctl_undeliverable", "Answers to clients that were disconnected or too slow", registry=self.registry
+        )
+        gauge = Gauge("drlctl_ready", "1 while the controller runs and is not stopping", registry=self.registry)
+        gauge.set_function(lambda: float(ready()))
+        info = "Always 1; the labels are a model and the digest of its policy in use"
+        self._info = Gauge("drlctl_policy_info", info, ("model", "digest"), registry=self.registry)
+        cost = "Cost of the requests that devices have reported; wrong answers count with the profile's error rates"
+        self.cost = Summary("drlctl_request_cost", cost, registry=self.registry)
+        drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
+        self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
+        self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
+        self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `site.max_drift`", registry=self.registry)
+        troubled = "Devices that cannot use a release, or whose policy fails"
+        self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
+        self.limits = Limits(self.registry)
+        tested = "Releases: kept or rolled back after their trial, or refused untested"
+        candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
+        self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
+        self.drift(())
+
+    def drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
+        """Set the drift, given for each device."""
+        self._devices.set(len(devices))
+        self._drifting.set(sum(any(drift.is_beyond_limit for drift in device) for device in devices))
+        for part in PARTS:
+            ratios = [drift.ratio for device in devices for drift in device if drift.part == part]
+            self._drift.labels(part).set(max(ratios, key=lambda ratio: abs(math.log(ratio)), default=math.nan))
+
+    def set_policies(self, digests: dict[str, str]) -> None:
+        """Set the policies in use, by model."""
+        self._info.clear()
+        for model, digest in digests.items():
+            self._info.labels(model, digest).set(1)
+
+    def exposition(self) -> bytes:
+        """The Prometheus text format."""
+        return generate_latest(self.registry)

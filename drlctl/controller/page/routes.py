@@ -1,0 +1,55 @@
+"""The addresses of the live page.
+
+/, /page.css, /*.js       the page
+/events                   server-sent events: a Snapshot each second
+/request?number=N         the Explanation of one request
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from functools import lru_cache
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+
+from drlctl.controller.page.explanation import explain
+from drlctl.controller.page.snapshot import snapshot
+from drlctl.controller.supervisor import Supervisor
+from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, file_route, packaged
+
+PERIOD_S = 1.0
+
+
+def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
+    """The routes.  Streams end when the daemon is no longer ready, and browsers then connect again."""
+
+    @lru_cache(maxsize=1)
+    def event(_period: float) -> bytes:  # all viewers share it
+        return b"retry: 1000\ndata: " + msgspec.json.encode(snapshot(supervisor)) + b"\n\n"
+
+    async def events() -> AsyncIterator[bytes]:
+        while is_ready():
+            yield event(time.monotonic() // PERIOD_S)
+            await asyncio.sleep(PERIOD_S)
+
+    def explanation(request: Request) -> Response:
+        number = request.query_params.get("number", "")
+        found = supervisor.history.find(int(number)) if number.isdecimal() and len(number) < 20 else None
+        if found is None:
+            return PlainTextResponse("The controller keeps only the last requests, and has none with this number.\n", 404)
+        return Response(
+            msgspec.json.encode(explain(found, supervisor.loaded.policies)), headers=PAGE_HEADERS, media_type="application/json"
+        )
+
+    return {
+        "/": file_route(packaged(__package__, "index.html"), "text/html"),
+        "/page.css": file_route(packaged(__package__, "page.css"), "text/css"),
+        "/page.js": file_route(packaged(__package__, "page.js"), "text/javascript"),
+        "/elements.js": file_route(packaged(__package__, "elements.js"), "text/javascript"),
+        "/events": lambda _: StreamingResponse(events(), headers=PAGE_HEADERS, media_type="text/event-stream"),
+        "/request": explanation,
+    }

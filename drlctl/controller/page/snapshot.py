@@ -1,0 +1,218 @@
+"""The state of the system as the live page shows it."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from drlctl.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
+from drlctl.controller.roster import ReportingDevice
+from drlctl.controller.summary import routes_of
+from drlctl.controller.supervisor import Supervisor
+from drlctl.envs.cost.model import CostModel
+from drlctl.monitoring.route_map import losses
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.messages import IDLE_PERIOD_S, TIERS, Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
+from drlctl.runtime.messages.route_map import RouteMap
+from drlctl.runtime.placement import placement
+
+SHOWN_REQUESTS = 10
+SHOWN_DECISIONS = 6
+SHOWN_DEVICES = 20
+SHOWN_SENTENCES = 4
+LATE_S = 3.0
+"""A report that is overdue by this time is a fault."""
+
+
+class DecisionText(msgspec.Struct, frozen=True):
+    """A decision in words."""
+
+    place: str
+    detail: str
+
+
+class RequestRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A request in a list."""
+
+    number: int
+    at_s: float
+    device: str
+    choice: DecisionText
+    route: str
+    status: Status
+    latency_s: float
+    cost: float
+
+
+class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
+    """A device, and the links and tiers on the route through its home edge."""
+
+    name: str
+    edge: str
+    emulated: bool
+    is_idle: bool
+    nodes: tuple[NodeTelemetry, ...]
+    links: tuple[LinkView, ...]
+    busy: tuple[float, ...]
+    """Share of the recent time in which the cores of each tier computed for this device."""
+    sent_bytes_per_s: tuple[float, ...]
+    drift: tuple[Drift, ...]
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """All that the page shows, except the explanation of a request."""
+
+    at_s: float
+    policies: dict[str, str]
+    """Model -> the name of its policy."""
+    trained_for: dict[str, list[str]]
+    """Model -> the machines and links of its policy's training."""
+    rollout: RolloutView
+    faults: list[str]
+    """The first few, as `drifts`."""
+    drifts: list[str]
+    devices: list[DeviceView]
+    """Of many, those in most trouble."""
+    num_devices: int
+    num_faulty: int
+    num_drifting: int
+    routes: RouteMap
+    losses: list[str]
+    """Sentences about edges that do not answer."""
+    recent: Point | None
+    recent_s: float
+    decisions: list[tuple[DecisionText, int]]
+    deciders: list[tuple[str, int]]
+    points: list[Point]
+    latest: list[RequestRow]
+    missed: list[RequestRow]
+    events: list[Event]
+    step_s: float = STEP_S
+    span_s: float = SPAN_S
+
+
+def snapshot(supervisor: Supervisor) -> Snapshot:
+    """The present state.  Any thread may call it."""
+    history = supervisor.history
+    policies = supervisor.loaded.policies
+    drift = supervisor.drift
+    now_s = history.clock()
+    requests = history.requests.entries()[::-1]
+    recent, recent_s = history.recent()
+    by_device: dict[str, list[Request]] = {}
+    for request in recent:
+        by_device.setdefault(request.device, []).append(request)
+    decisions = Counter(request.ended.decision for request in recent).most_common(SHOWN_DECISIONS)
+    devices = list(supervisor.devices.copy().values())
+    faults = {device.name: f"{device.name} {fault}" for device in devices if (fault := _fault(device))}
+    drifting = supervisor.drifting
+    drifts = [part.describe() + (f" (seen by {name})" if len(drift) > 1 else "") for name, parts in drifting.items() for part in parts]
+    misses = Counter(request.device for request in recent if request.ended.status != "ok")
+    shown = _worst(devices, [*list(faults)[: SHOWN_DEVICES // 2], *drifting, *faults, *(name for name, _ in misses.most_common())])
+    routes = routes_of(supervisor, recent)
+    return Snapshot(
+        at_s=now_s,
+        policies={model: policy.chooser or policy.digest[:12] for model, policy in policies.items()},
+        trained_for={model: policy.bundle.manifest.provenance.hardware.describe() for model, policy in policies.items()},
+        rollout=supervisor.view,
+        faults=[*supervisor.limits.sentences(time.monotonic()), *faults.values()][:SHOWN_SENTENCES],
+        drifts=drifts[:SHOWN_SENTENCES],
+        devices=[_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
+        num_devices=len(devices),
+        num_faulty=len(faults),
+        num_drifting=len(drifting),
+        routes=routes,
+        losses=list(losses(routes).values())[:SHOWN_SENTENCES],
+        recent=point_of(recent) if recent else None,
+        recent_s=recent_s,
+        decisions=[(_describe(decision, policies), number) for decision, number in decisions],
+        deciders=Counter(map(decider_of, recent)).most_common(),
+        points=history.points(),
+        latest=[row_of(request, policies) for request in requests[:SHOWN_REQUESTS]],
+        missed=[row_of(request, policies) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
+        events=history.events.entries()[::-1],
+    )
+
+
+def _fault(device: ReportingDevice) -> str:
+    """The rest of a sentence that begins with the device's name; empty if it has no fault."""
+    report = device.report
+    if (silent_s := time.monotonic() - device.heard_at_s) > LATE_S + (IDLE_PERIOD_S if report.is_idle else 0.0):
+        return f"has not reported for {silent_s:.0f} s"
+    return device.trouble or (f"does not reach the {TIERS[max(1, len(report.nodes))]}" if len(report.links) >= len(report.nodes) else "")
+
+
+def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:
+    """The devices to show.  `troubled`: names, the worst first.  The order changes rarely, so that one can choose from the list."""
+    if len(devices) <= SHOWN_DEVICES:
+        return devices
+    worst = set(list(dict.fromkeys(troubled))[:SHOWN_DEVICES])
+    return sorted(devices, key=lambda device: device.name not in worst)[:SHOWN_DEVICES]
+
+
+def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
+    cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
+    home = device.report.routes[0].edge if device.report.routes else ""
+    at_home = [request for request in requests if request.ended.route in ("", home) or not home]
+    by_tier = (requests, at_home, requests)
+    return DeviceView(
+        name=device.name,
+        edge=home or "edge",
+        emulated=device.report.emulated,
+        is_idle=device.report.is_idle,
+        nodes=device.report.nodes,
+        links=device.report.links,
+        busy=tuple(sum(request.ended.busy_s[tier] for request in by_tier[tier]) / span_s / cores[tier] for tier in range(3)),
+        sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in at_home) / span_s for link in range(2)),
+        drift=drift,
+    )
+
+
+def row_of(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
+    """A request in short."""
+    return RequestRow(
+        number=request.number,
+        at_s=request.at_s,
+        device=request.device,
+        choice=_describe(request.ended.decision, policies),
+        route=request.ended.route,
+        status=request.ended.status,
+        latency_s=request.ended.latency_s,
+        cost=request.cost,
+    )
+
+
+def _describe(decision: Decision | None, policies: Mapping[str, ModelPolicy]) -> DecisionText:
+    """A reported decision in words, with its model if there are several."""
+    if decision is None:
+        return DecisionText("no decision", "")
+    policy = policies.get(decision.model)
+    if policy is None or decision.exit >= len(policy.cost_model.exit_ends):
+        return DecisionText(decision.model, decision.label())
+    text = choice_of(decision, policy.cost_model)
+    if len(policies) == 1:
+        return text
+    return DecisionText(text.place, f"{decision.model}: {text.detail}")
+
+
+def choice_of(decision: Decision, cost_model: CostModel) -> DecisionText:
+    """The tiers that compute, and the rest of the decision."""
+    cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
+    details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
+    if cost_model.models:
+        details = [decision.variant, " then ".join(cost_model.models[0 if decision.early_exit else decision.exit : decision.exit + 1])]
+    return DecisionText(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
+
+
+def decider_of(request: Request) -> str:
+    """The policy, rule or client whose decision was carried out."""
+    by = request.ended.decided_by
+    if by != "fallback":
+        return {"policy": "the policy", "controller": "the client", "client": "the client", "nobody": "nobody"}[by]
+    if request.origin is None:
+        return "the fallback"
+    rule = "the queue price" if request.origin.reason == "drift" else "the fallback"
+    return f"{rule} ({request.origin.reason.replace('_', ' ')})"

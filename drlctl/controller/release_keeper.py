@@ -1,0 +1,96 @@
+"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a rollout survives a restart."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from drlctl.controller.release_source import Proposal, ReleaseSource
+from drlctl.controller.supervisor import Supervisor
+from drlctl.runtime.errors import DrlctlError, InvalidRelease
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.site.releases import RolloutState
+
+log = logging.getLogger(__name__)
+
+
+class _Job(NamedTuple):
+    load: Callable[[], Proposal | None]
+    name: str
+    """What sentences call the release."""
+    order_id: int = 0
+
+
+class ReleaseKeeper:
+    """One thread calls the methods.  Another one loads, and calls `wake` when `take_loaded` is due."""
+
+    def __init__(self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]) -> None:
+        self._source = source
+        self._supervisor = supervisor
+        self._thread = JobThread("releases", _load, wake)
+        self._seen_id = self._taken_id = source.state.order_id
+        """Of the last order that was read, and of the last one that the supervisor has."""
+        self._saved: RolloutState | None = None
+        self._error = ""
+        supervisor.restore(source.state)
+        if (resumed := _load(_Job(source.resumed, f"release {source.state.view.candidate}"))) is not None:
+            self._offer(*resumed)
+
+    def close(self) -> None:
+        """Save the state, and stop the thread."""
+        self._thread.close()
+        self.save()
+
+    def check(self) -> None:
+        """Look for a new order."""
+        try:
+            order = self._source.folder.last_order()
+        except InvalidRelease as exc:
+            self._warn(str(exc))
+            order = None
+        if order is not None and order.id > self._seen_id:
+            self._seen_id = order.id
+            self._thread.submit(_Job(partial(self._source.ordered, order.number, order.mode), f"release {order.number}", order.id))
+
+    def take_loaded(self) -> None:
+        """Give the supervisor the releases that are loaded."""
+        while self._thread.done:
+            self._offer(*self._thread.done.popleft())
+
+    def save(self) -> None:
+        """Write the supervisor's state if it has changed.  On a full disk the rollout goes on, and a restart repeats a part of it."""
+        state = self._supervisor.state(self._taken_id)
+        if state == self._saved or not state.view.present:
+            return
+        try:
+            self._source.folder.save(state)
+        except OSError as exc:
+            self._warn(f"the state of the rollout is not saved in {self._source.folder.path}: {exc.strerror}")
+        else:
+            self._saved = state
+
+    def _offer(self, job: _Job, proposal: Proposal | DrlctlError) -> None:
+        self._taken_id = job.order_id or self._taken_id
+        try:
+            if isinstance(proposal, DrlctlError):
+                raise proposal
+            self._supervisor.offer(*proposal)
+        except DrlctlError as exc:
+            self._supervisor.refuse(job.name, str(exc), is_ordered=bool(job.order_id))
+
+    def _warn(self, error: str) -> None:
+        if error != self._error:
+            self._error = error
+            log.warning("%s", error)
+
+
+def _load(job: _Job) -> tuple[_Job, Proposal | DrlctlError] | None:
+    try:
+        proposal = job.load()
+    except DrlctlError as exc:
+        return job, exc
+    except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
+        return job, InvalidRelease(f"it cannot be used: {type(exc).__name__}: {exc}")
+    return (job, proposal) if proposal is not None else None

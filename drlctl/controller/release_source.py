@@ -1,0 +1,90 @@
+"""The controller's view of the releases in its site's folder."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from drlctl.controller.candidate import LoadedRelease
+from drlctl.controller.trial import TrialState
+from drlctl.runtime.artifacts.release import StoredRelease
+from drlctl.runtime.errors import DrlctlError, InvalidRelease
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.site.folder import occupy
+from drlctl.site.releases import ReleaseFolder, RolloutMode, RolloutState
+
+log = logging.getLogger(__name__)
+
+
+class Proposal(NamedTuple):
+    """A release that should come into use."""
+
+    loaded: LoadedRelease
+    mode: RolloutMode
+    trial: TrialState | None = None
+    """From before a restart."""
+
+
+class ReleaseSource:
+    """Loads and verifies releases, which is slow.
+
+    Raises InvalidBundle, InvalidProfile or InvalidRelease if there is nothing to start with, and InvalidConfig for a site in use.
+    """
+
+    def __init__(self, site: Path) -> None:
+        self._keys = site / "keys"
+        self.folder = ReleaseFolder(site)
+        if not self.folder.numbers():
+            raise InvalidRelease(f"{site} has no release: make one with `drlctl release MODEL --site {site}`")
+        with ExitStack() as stack:
+            stack.enter_context(occupy(self.folder.path, f"another controller serves {site}"))
+            self.state, self.first = self._start_site()
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        """Let another controller have the folder."""
+        self._stack.close()
+
+    # ------------------------------------------------------------ the start
+
+    def _start_site(self) -> tuple[RolloutState, LoadedRelease]:
+        """A release that was ordered meanwhile replaces one in use that is damaged."""
+        state = self.folder.state()
+        order = self.folder.last_order()
+        is_ordered = order is not None and order.id > state.order_id
+        try:
+            if state.view.present:
+                return state, self.load(state.view.present)
+        except DrlctlError as exc:
+            if not is_ordered:
+                raise
+            log.warning("release %d is not used: %s", state.view.present, exc)
+        number = order.number if order is not None else self.folder.numbers()[-1]
+        return RolloutState(order_id=order.id if order is not None else 0, earlier=state.earlier), self.load(number)
+
+    def resumed(self) -> Proposal | None:
+        """The candidate from before the restart.  Raises like `load`."""
+        if not self.state.view.candidate:
+            return None
+        try:
+            trial = msgspec.json.decode(self.state.trial, type=TrialState | None)
+        except msgspec.MsgspecError:  # another version of drlctl has written it, and the trial begins again
+            trial = None
+        return Proposal(self.load(self.state.view.candidate), self.state.mode, trial)
+
+    # ------------------------------------------------------------ the operator
+
+    def load(self, number: int) -> LoadedRelease:
+        """A release of the folder, with its policies.  Raises InvalidRelease, InvalidBundle or InvalidProfile."""
+        stored = self.folder.read(number, Keyring(self._keys).signers())
+        return LoadedRelease(stored, {model: self.folder.policy(stored.release, model) for model in stored.release.policies})
+
+    def ordered(self, number: int, mode: RolloutMode) -> Proposal:
+        """The release of an order.  Raises like `load`."""
+        loaded = self.load(number)
+        self.folder.check_files(StoredRelease(loaded.release, loaded.file))
+        return Proposal(loaded, mode)

@@ -1,0 +1,318 @@
+"""The daemon's feedback loop: it names the releases of the nodes, reads their reports, and tests candidates.
+
+    report --> trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
+
+Devices decide and watch drift themselves, and their reports say what they did and saw.
+With keys, a device is its key: all connections of a key have one name, one place and one vote.
+
+One thread calls the methods.  Other threads may read the attributes and properties.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections.abc import Collection, Sequence
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.controller.candidate import Candidate, LoadedRelease
+from drlctl.controller.history import DecisionBasis, History
+from drlctl.controller.holdings import Holdings
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.recorder import Recorded, Recorder
+from drlctl.controller.roster import ReportingDevice, Roster, Sender
+from drlctl.controller.trial import TrialState, Verdict
+from drlctl.envs.cost.speeds import reported_speeds
+from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
+    DeviceReport,
+    Drift,
+    NodeReport,
+    Rollout,
+    RolloutView,
+)
+from drlctl.site.releases import NUM_KEPT, RolloutMode, RolloutState
+
+SILENT_S = 10.0
+"""A device whose report is overdue by this time is forgotten."""
+MAX_LAG_S = 60.0
+"""It is forgotten at most so much later while the controller is behind with the reports."""
+MAX_NAMED = 3
+"""Most nodes in a sentence."""
+FEW_DEVICES, ADVANCE_S = 64, 0.1
+"""With more devices than that, the shortest time between two steps of a rollout, because each step looks at all of them."""
+
+
+class Supervisor:
+    """Chooses the releases of the nodes, by what they report.  Times are those of `time.monotonic`."""
+
+    def __init__(
+        self,
+        loaded: LoadedRelease,
+        metrics: Metrics,
+        recorder: Recorder | None = None,
+    ) -> None:
+        self._metrics = metrics
+        self._recorder = recorder
+        self.loaded = loaded
+        """The release in use."""
+        self._candidate: Candidate | None = None
+        self._earlier: tuple[int, ...] = ()
+        """As in RolloutState."""
+        self._last_verdict = ""
+        self.holdings = Holdings()
+        self._roster = Roster()
+        self.devices = self._roster.devices
+        """By `Sender.device_id`."""
+        self.history = History()
+        self.limits = metrics.limits
+        self._advanced_at_s = -math.inf
+
+    @property
+    def drift(self) -> dict[str, tuple[Drift, ...]]:
+        """The drift that each device reports, by the name of the device."""
+        return {device.name: device.report.drift for device in self.devices.copy().values()}
+
+    @property
+    def drifting(self) -> dict[str, tuple[Drift, ...]]:
+        """The same with only the parts that are beyond the limit, and their devices.  The largest drift comes first."""
+        beyond = [(name, found) for name, parts in self.drift.items() if (found := tuple(one for one in parts if one.is_beyond_limit))]
+        return dict(sorted(beyond, key=lambda device: max(drift.severity for drift in device[1]), reverse=True))
+
+    @property
+    def view(self) -> RolloutView:
+        """The releases, and who runs them."""
+        present = self.loaded.release
+        candidate = self._candidate
+        number = candidate.number if candidate is not None else 0
+        nodes, num_more_behind = self.holdings.shown(present.number, number)
+        return RolloutView(
+            present=present.number,
+            label=present.label,
+            candidate=number,
+            phase=candidate.phase if candidate is not None else "none",
+            news=self._progress(candidate) if candidate is not None else self._last_verdict,
+            nodes=nodes,
+            num_nodes=len(self.holdings.reports),
+            num_more_behind=num_more_behind,
+        )
+
+    def _progress(self, candidate: Candidate) -> str:
+        if candidate.trial is None:
+            late = [node.name for node in self.holdings.without(candidate.number)]
+            return f"{candidate.name} is being fetched" + (f": it waits for {_listed(late)}" if late else "")
+        text = f"{candidate.name} is on trial: {candidate.trial.progress:.0%} done"
+        if not self.devices:
+            return f"{text}; it waits for a device"
+        return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text
+
+    @property
+    def troubles(self) -> dict[str, str]:
+        """Name of a device -> why it does not decide as it should, as in PolicyView."""
+        return {device.name: device.trouble for device in self.devices.copy().values() if device.trouble}
+
+    # ------------------------------------------------------------ rollouts, questions and reports
+
+    def rollout(self, sender: Sender | None = None) -> Rollout:
+        """The releases for a node; without `sender`, for a device that takes part in trials."""
+        present = self.loaded.ref()
+        if (candidate := self._candidate) is None:
+            return Rollout(present=present)
+        turn = candidate.trial.turn if candidate.trial is not None else None
+        if sender is not None and candidate.trial is not None:
+            device = self.devices.get(sender.device_id)
+            turn = candidate.trial.turn_of(device.name) if device is not None else None
+        return Rollout(present=present, candidate=candidate.loaded.ref(), turn=turn)
+
+    def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
+        """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""
+        known = self.devices.get(sender.device_id)
+        if (device := self._roster.hear(sender, report, at_s)) is None:
+            self.limits.reach("devices", at_s)
+            return
+        node = NodeReport(name=device.wanted_name, tier="device", release=report.release)
+        self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
+        if device.trouble and (known is None or not known.trouble):
+            self._tell("a device does not decide as it should", "reason", f"{device.name} {device.trouble}", "warning", device.name)
+        self._tell_drift(device, known.report.drift if known is not None else ())
+        if report.ended and is_behind and not self._roster.take_turn(device):
+            self.limits.reach("time", at_s)
+        elif report.ended:
+            with np.errstate(all="ignore"):  # devices may report any number
+                self._count(device)
+        self._advance(at_s)
+
+    def read_node(self, sender: Sender, report: NodeReport, at_s: float) -> None:
+        """Take in the report of a server, or of a node that is starting."""
+        self._hold(sender, replace(report, name=sender.bound_name or report.name), at_s)
+        self._advance(at_s)
+
+    def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
+        if not self.holdings.read(sender.device_id, sender.connection, report, at_s + pause_s + SILENT_S):
+            self.limits.reach("devices", at_s)
+
+    def tick(self, at_s: float, lag_s: float = 0.0) -> None:
+        """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
+        read_until_s = at_s - min(lag_s, MAX_LAG_S)
+        self.holdings.tick(read_until_s)
+        if self._candidate is not None:
+            self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
+        for device_id, device in list(self.devices.items()):
+            if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
+                self._tell("a device is silent", "device", device.name, "warning")
+                self._roster.drop(device_id)
+        self._advance(at_s)
+
+    def forget(self, keys: Collection[str]) -> None:
+        """The nodes with these keys were removed, so nothing waits for them."""
+        self.holdings.forget(keys)
+        for device_id in self.devices.keys() & keys:
+            self._roster.drop(device_id)
+
+    def _advance(self, at_s: float) -> None:
+        if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
+            return
+        self._advanced_at_s = at_s
+        if candidate.trial is not None:
+            candidate.trial.advance((device.name for device in self.devices.values()), at_s)
+            if candidate.trial.verdict is not None:
+                self._conclude(candidate, candidate.trial.verdict)
+        elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.mode == "back"):
+            self._begin(candidate)
+        else:
+            refusing = [device for device in self.devices.values() if device.report.release.error.startswith(REFUSAL)]
+            if refusing and 2 * len(refusing) >= len(self.devices) and refusing[0].report.release.present == self.loaded.release.number:
+                self._end(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}", "warning")
+
+    def _tell_drift(self, device: ReportingDevice, before: Sequence[Drift]) -> None:
+        beyond = {(drift.model, drift.part) for drift in before if drift.is_beyond_limit}
+        for drift in device.report.drift:
+            if drift.is_beyond_limit != ((drift.model, drift.part) in beyond):
+                change = "begins" if drift.is_beyond_limit else "ends"
+                self.history.note(f"drift {change}: {drift.describe()} (seen by {device.name})", device.name)
+
+    def _count(self, device: ReportingDevice) -> None:
+        report = device.report
+        origins = report.origins_by_id
+        candidate = self._candidate
+        recorded = []
+        for ended in report.ended:
+            origin = origins.get(ended.request_id)
+            loaded = self.loaded
+            if candidate is not None and origin is not None:
+                candidate.count(device.name, ended, origin, device.heard_at_s)
+                if candidate.loaded.find_policy(origin):
+                    loaded = candidate.loaded
+            comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(iter(loaded.comparers.values()))
+            cost = comparer.cost(ended)
+            shown_cost = cost if ended.correct is None else comparer.cost(ended, by_label=True)
+            self._metrics.cost.observe(shown_cost)
+            if origin is None:
+                self.history.add(device.name, ended, shown_cost)
+                continue
+            self._metrics.decisions.count(ended.decided_by, origin.reason)
+            observation = origin.observation
+            speeds = reported_speeds(report.nodes, observation.version)
+            policy = loaded.find_policy(origin)
+            self.history.add(device.name, ended, shown_cost, origin, policy and DecisionBasis(policy, speeds, report.drift))
+            in_use = self.loaded.policies.get(observation.model)
+            if in_use is not None and in_use.cost_model.fits_version(observation.version):
+                recorded.append(
+                    Recorded(
+                        at_s=time.time() - origin.age_s,
+                        device=device.name,
+                        observation=observation,
+                        speeds=speeds,
+                        memory_bytes={node.tier: node.memory_bytes for node in report.nodes},
+                        reason=origin.reason,
+                        digest=origin.digest,
+                        ended=ended,
+                        cost=cost,
+                        cut_off_s=report.cut_off_s,
+                    )
+                )
+        if self._recorder is not None:
+            self._recorder.add(recorded)
+
+    # ------------------------------------------------------------ changing the release
+
+    def offer(self, loaded: LoadedRelease, mode: RolloutMode = "trial", trial: TrialState | None = None) -> None:
+        """Bring a release into use, in place of any other candidate.  `trial`: from before a restart."""
+        candidate = Candidate(loaded, self.loaded, mode, trial)
+        self._withdraw()
+        if candidate.number == self.loaded.release.number:
+            return
+        self._candidate = candidate
+        if candidate.trial is None and candidate.needs_fetching:
+            self.holdings.begin_waiting()
+            self._tell("a candidate is being fetched", "release", candidate.name)
+        elif candidate.trial is None:
+            self._begin(candidate)
+
+    def refuse(self, name: str, reason: str, *, is_ordered: bool = False) -> None:
+        """The release that is called so cannot be used.  If the operator has ordered it, an earlier candidate is not wanted either."""
+        if is_ordered:
+            self._withdraw()
+        self._metrics.candidates["refused"].inc()
+        self._last_verdict = f"{name} is refused: {reason}"
+        self._tell("a candidate is refused", "reason", f"{name}: {reason}", "warning")
+
+    def state(self, order_id: int) -> RolloutState:
+        """What `restore` and `offer` need after a restart."""
+        state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view)
+        if (candidate := self._candidate) is None:
+            return state
+        trial = msgspec.json.encode(candidate.trial.state if candidate.trial is not None else None)
+        return replace(state, mode=candidate.mode, trial=msgspec.Raw(trial))
+
+    def restore(self, state: RolloutState) -> None:
+        """Go on from before a restart."""
+        self._earlier = state.earlier
+        self._last_verdict = "" if state.view.candidate else state.view.news
+
+    def _begin(self, candidate: Candidate) -> None:
+        """The nodes have its models."""
+        if candidate.mode == "trial":
+            candidate.begin_trial()
+            self._tell("a candidate is on trial", "release", candidate.name)
+        else:
+            self._use(candidate)
+            self._end(candidate, "in use", "a rollback was ordered" if candidate.mode == "back" else "it needed no trial")
+
+    def _withdraw(self) -> None:
+        if self._candidate is not None:
+            self._end(self._candidate, "withdrawn", "the operator has ordered another one")
+
+    def _conclude(self, candidate: Candidate, verdict: Verdict) -> None:
+        if verdict.result == "accepted":
+            self._use(candidate)
+        self._metrics.candidates[verdict.result].inc()
+        self._end(candidate, verdict.result.replace("_", " "), verdict.reason, "info" if verdict.result == "accepted" else "warning")
+
+    def _use(self, candidate: Candidate) -> None:
+        if candidate.mode == "back":
+            self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
+        else:
+            self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
+        self.loaded = candidate.loaded
+
+    def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:
+        self._last_verdict = f"{candidate.name} is {result}: {reason}"
+        self._candidate = None
+        self.history.note(self._last_verdict)
+        log_state(f"a candidate is {result}", {"release": candidate.name, "reason": reason}, level)
+
+    def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> None:
+        """Put a change into the log and on the page.  `device`: the one that has caused it."""
+        log_state(text, {name: value}, level)
+        self.history.note(f"{text}: {value}", device)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")

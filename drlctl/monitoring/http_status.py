@@ -1,0 +1,229 @@
+"""HTTP status pages of a node or the controller: /livez, /readyz, /metrics and /status, in a thread of their own.
+
+They read what the process's main loop wrote last, and never wait for it.  A device adds the addresses below /v2
+(drlctl/fronts/http), which have the same protection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import ipaddress
+import json
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from importlib import resources
+from pathlib import Path
+from typing import Protocol
+from urllib.parse import urlsplit
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from drlctl.monitoring.http_server import HttpServer, parse_host_port
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.keys.keyring import read_token
+from drlctl.runtime.transport.sockets import is_local
+
+log = logging.getLogger(__name__)
+
+METRICS = "text/plain; version=0.0.4; charset=utf-8"
+PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
+"""Paths that need no token."""
+MAX_ERROR_CHARS = 1000
+
+PAGE_HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+"""Headers of the responses that a browser loads.  They forbid content of other origins, frames around the page, and caching."""
+
+Routes = Mapping[str, Callable[[Request], Response | Awaitable[Response]]]
+"""Path -> the function that makes its page."""
+Api = Callable[[Request], Awaitable[Response]]
+"""The function that answers all requests below /v2."""
+
+
+class Health(Protocol):
+    """The interface to a node or the controller.  Each method must be quick and thread-safe."""
+
+    def live(self) -> bool:
+        """Whether the main loop runs, or the process still starts."""
+
+    def ready(self) -> bool:
+        """Whether requests are accepted."""
+
+    def status(self) -> dict[str, object]:
+        """The content of /status."""
+
+    def exposition(self) -> bytes:
+        """The content of /metrics, in the text format of Prometheus."""
+
+
+class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Address and protection of status pages.  Raises InvalidConfig if other hosts could read them without HTTPS and a token."""
+
+    address: str
+    """HOST:PORT; port 0 is a free one."""
+    keys: Path | None = None
+    """Folder of a keyring.  /metrics and /status then need its token."""
+    certificate: Path | None = None
+    """PEM file with a certificate and its private key, for HTTPS."""
+
+    def __post_init__(self) -> None:
+        host, port = parse_host_port(self.address)
+        address = f"http://{host}:{port}"
+        if not is_local(address) and not (self.keys and self.certificate):
+            raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
+
+    def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
+        """Serve the pages of `health`, `more`, and `api`."""
+        token = read_token(self.keys) if self.keys is not None else ""
+        return HttpStatus(self.address, health, token, self.certificate, more, api)
+
+
+class HttpStatus:
+    """Serves the pages until closed."""
+
+    def __init__(
+        self,
+        address: str,
+        health: Health,
+        token: str = "",
+        certificate: Path | None = None,
+        more: Routes | None = None,
+        api: Api | None = None,
+    ) -> None:
+        """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
+
+        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those about health; empty for none.
+        Without a token, these pages answer only requests that name this host.
+        `certificate`: PEM file with a certificate and its private key, for HTTPS.
+        """
+        host, _ = parse_host_port(address)
+        waiting: set[tuple[str, int]] = set()
+        trusted: set[object] = set()
+        app = _pages(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
+        self._server = HttpServer(address, app, certificate, waiting, trusted)
+        self.address = self._server.address
+
+    def close(self) -> None:
+        """Stop serving; safe to call twice."""
+        self._server.close()
+
+
+def packaged(package: str | None, name: str) -> bytes:
+    """The content of a file in a package."""
+    assert package is not None, "the caller is a module of a package"
+    return resources.files(package).joinpath(name).read_bytes()
+
+
+def file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
+    """The route of a part of a page."""
+    return lambda _: Response(content, headers=PAGE_HEADERS, media_type=media_type)
+
+
+def api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+    """A failure as the Open Inference Protocol has it."""
+    headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
+    return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
+
+
+async def _call_api(api: Api, waiting: set[tuple[str, int]], request: Request) -> Response:
+    """The response of the API.  Meanwhile the client is among those `waiting`."""
+    client = request.scope["client"]
+    waiting.add(client)
+    try:
+        return await api(request)
+    except asyncio.CancelledError:  # by the server, at its end
+        return api_error(503, "the server is stopping")
+    finally:
+        waiting.discard(client)
+
+
+def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+    return PlainTextResponse(f"{text}\n", status, headers)
+
+
+def _pages(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
+    own_names = {"localhost", host.lower(), socket.gethostname().lower()}
+    pages: Routes = {
+        "/livez": lambda _: _health(health.live(), "the main loop hangs"),
+        "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
+        "/metrics": lambda _: Response(health.exposition(), media_type=METRICS),
+        "/status": lambda _: JSONResponse(health.status()),
+        **more,
+    }
+
+    def answer(request: Request) -> Response | Awaitable[Response]:
+        path = request.scope["path"]  # `request.url` depends on the header Host
+        is_api = api is not None and (path == "/v2" or path.startswith("/v2/"))
+        route, error = (api, api_error) if is_api else (pages.get(path), _text_error)
+        if route is None:
+            return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
+        if not is_api and request.method not in ("GET", "HEAD"):
+            return error(405, f"expected GET, got {request.method}", {"Allow": "GET, HEAD"})
+        if path in PUBLIC:
+            return route(request)
+        if token and not hmac.compare_digest(_given_token(request), token.encode()):
+            asks_browser = path in more and path not in ("/metrics", "/status")
+            headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
+            return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
+        if not token and not _names_this_host(request, own_names):
+            return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
+        if is_api and _is_from_another_site(request):
+            return error(403, "a web page of another origin may not send requests")
+        trusted.add(request.scope["client"])
+        return route(request)
+
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        response = answer(Request(scope, receive))
+        await (response if isinstance(response, Response) else await response)(scope, receive, send)
+
+    return app
+
+
+def _is_from_another_site(request: Request) -> bool:
+    """Whether a browser has sent the request for a page of another origin.  It would add a password that it remembers.
+
+    Source: the Fetch standard's headers Sec-Fetch-Site and Origin, as CrossOriginProtection of Go's net/http reads them.
+    """
+    if (site := request.headers.get("sec-fetch-site")) is not None:
+        return site not in ("same-origin", "none")
+    origin = request.headers.get("origin")
+    return origin is not None and origin.partition("://")[2] != request.headers.get("host")
+
+
+def _names_this_host(request: Request, own_names: set[str]) -> bool:
+    """Whether the header Host has an IP address or one of the names.
+
+    Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the answer (DNS rebinding).
+    """
+    try:
+        name = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
+        if name not in own_names:
+            ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _given_token(request: Request) -> bytes:
+    """The bearer token, or the password for which a browser has asked its user; empty without one."""
+    scheme, _, value = request.headers.get("authorization", "").partition(" ")
+    if scheme != "Basic":
+        return value.encode() if scheme == "Bearer" else b""
+    try:
+        return base64.b64decode(value).partition(b":")[2]
+    except ValueError:
+        return b""
+
+
+def _health(good: bool, otherwise: str) -> Response:
+    return PlainTextResponse("ok\n") if good else PlainTextResponse(f"{otherwise}\n", 503)

@@ -1,0 +1,220 @@
+"""The first machine of a site: its folder, its tokens, and its two processes."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.console.output import ProgressLine, note
+from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
+from drlctl.monitoring.http_server import parse_host_port
+from drlctl.operate.joined_node import node_config
+from drlctl.operate.publishing import change_description, publish
+from drlctl.operate.restarts import keep_running
+from drlctl.operate.services import Unit, start_unit
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
+from drlctl.runtime.files import write_json
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
+from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages.site import MemberKind
+from drlctl.runtime.models.build import ensure_trained_model
+from drlctl.runtime.progress import Progress
+from drlctl.runtime.transport.ip_version import hosts_for_others
+from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
+from drlctl.site.certificate import ensure_certificate
+from drlctl.site.description import (
+    LABORATORY_KEYS,
+    check_no_files,
+    format_description,
+    list_fit_settings,
+    list_values,
+    name_models,
+    parse_description,
+    read_description,
+    select_keys,
+)
+from drlctl.site.folder import NODE_NAME, is_served
+from drlctl.site.machine import Machine, NodeOptions, check_host, everywhere, own_key, read_machine, save_machine
+from drlctl.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
+from drlctl.site.releases import ReleaseFolder
+from drlctl.site.tokens import MAX_HOSTS, Token, encode_token
+
+CONTROLLER_PORT, PAGE_PORT = 7003, 7103
+
+
+class Change(NamedTuple):
+    """What the arguments of `init` or `release` ask for."""
+
+    models: list[str]
+    scenario: Scenario | None
+    settings: list[str]
+
+
+def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
+    """Tell the scenario among the arguments from the models.  A name of both means the model.  Raises InvalidConfig and NotAllowed."""
+    for name in arguments:
+        models = [other for other in arguments if other != name]
+        if name.endswith(".toml"):
+            scenario = load_scenario(name)
+            check_no_files("", format_description(scenario))
+            return Change(models, scenario, [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings])
+        if name in shipped_scenarios() and (scenario := load_scenario(name)).model != name:
+            return Change(models, scenario, list(settings))
+    return Change(list(arguments), None, list(settings))
+
+
+def plan_release(
+    folder: Path, change: Change, bundle: Path | None, progress: Progress, tell: Callable[[str], None]
+) -> Callable[[], object] | None:
+    """Check what `init` was given before it writes anything.  Returns the call that publishes it; None if nothing changes.
+
+    A scenario never replaces the description of a site that exists, because a container repeats its first command at each start.
+    Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
+    """
+    before = read_description(folder)
+    if before:
+        released = parse_description(before).models
+        if bundle is not None or not set(released) >= set(change.models):
+            raise InvalidInput(
+                f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes its models and its policy"
+            )
+        if change.scenario is not None:
+            given = name_models(change_description("", change.scenario, change.settings), released)
+            if other := list_values(given).items() - list_values(before).items():
+                raise InvalidInput(
+                    f"the site in {folder} exists, with another {min(other)[0]}; `drlctl release SCENARIO` changes its description"
+                )
+        elif change_description(before, None, change.settings) != before:
+            return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
+        return None
+    if keys := select_keys(list_values(change_description("", change.scenario, change.settings)), LABORATORY_KEYS):
+        tell(f"a site has its real requests, machines and data, so only experiments with its description read {', '.join(keys)}")
+    policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
+    models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
+    if not models:
+        raise InvalidInput("a new site needs a model: give one of `drlctl models list`, such as `drlctl init digits-cnn`")
+    model_dirs = [ensure_trained_model(name, progress) for name in models]
+    return partial(publish, folder, model_dirs, policies, description=change.scenario, settings=change.settings, tell=tell)
+
+
+def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:
+    """Make a site's folder, or change what is given of an existing one.  The arguments are as in Members.  Raises InvalidConfig."""
+    if listen and not port_of(listen):
+        raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
+    check_listen(listen, keys=str(folder))
+    for host in hosts:
+        check_host(host)
+    if http:
+        parse_host_port(http)
+    if not has_key(folder / "keys"):
+        if has_members(folder):
+            raise InvalidConfig(f"{folder} has lost the controller's key, keys/own.key: restore it from a backup")
+        make_keys(folder / "keys")
+    if not has_members(folder):
+        write_json(folder / MEMBERS_NAME, Members(listen=everywhere(CONTROLLER_PORT), http=everywhere(PAGE_PORT).removeprefix("tcp://")))
+    with changing_members(folder) as members:
+        members.listen = listen or members.listen
+        members.http = http or members.http
+        members.hosts = tuple(hosts) or members.hosts
+    ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
+
+
+def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str, hosts: Sequence[str]) -> None:
+    """Do `prepare_site`, and release the bundle unless the site has it.  Raises like `publish`, and InvalidConfig if the site runs."""
+    if is_served(folder):
+        raise InvalidConfig(f"another controller serves {folder}; `drlctl release --bundle` changes its policy")
+    if bundle is None:
+        read_members(folder)
+        prepare_site(folder, listen, http, hosts)
+        return
+    policy = ModelPolicy(load_bundle(bundle))
+    model = policy.cost_model.model
+    releases = ReleaseFolder(folder)
+    number = releases.coming()[0] or releases.present()
+    released = releases.read(number).release.policies if number else {}
+    model_dirs = []
+    if model not in released:
+        with ProgressLine() as progress:
+            model_dirs.append(ensure_trained_model(model, progress))
+    prepare_site(folder, listen, http, hosts)
+    if model_dirs or released[model].digest != policy.digest:
+        release, _ = publish(folder, model_dirs, [policy], "direct", tell=note)
+        note(f"release {release.number}: {release.label}", "`drlctl token new TIER` prints the line with which a machine joins")
+
+
+def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:
+    """Make a node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
+    key = own_key(folder / subfolder).public
+    controller_key = Keyring(folder / "keys").own.public
+    known = read_machine(folder / subfolder)
+    with changing_members(folder) as members:
+        if key in members.removed:
+            return None
+        member = members.machine(key) or members.add(name, key, tier or "edge")
+        if tier not in (None, member.tier):
+            raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start anew, remove {folder}")
+        machine = Machine(
+            controller_key=controller_key,
+            controller_host=host_of(from_this_host(members.listen)),
+            controller_port=port_of(members.listen),
+            membership=members.membership(member, controller_key),
+            options=(known.options if known is not None else NodeOptions()).changed(options),
+        )
+        node_config(folder / subfolder, machine)
+    save_machine(folder / subfolder, machine)
+    return machine
+
+
+def public_hosts(members: Members) -> tuple[str, ...]:
+    """The names under which other machines may reach the controller, the most likely first."""
+    if members.hosts or not is_wildcard(members.listen):
+        return members.hosts[:MAX_HOSTS] or (host_of(members.listen),)
+    return tuple(hosts_for_others()[:MAX_HOSTS]) or (host_of(from_this_host(members.listen)),)
+
+
+def page_address(members: Members) -> str:
+    """The address of the live page, for a browser on another host."""
+    host, port = parse_host_port(members.http)
+    host = public_hosts(members)[0] if is_wildcard(f"http://{members.http}") else host
+    return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+
+
+def edge_address(folder: Path, name: str) -> str:
+    """The address at which other machines reach the site's edge of this name.  Raises InvalidConfig and InvalidInput."""
+    members = read_members(folder)
+    addresses = {
+        one.name: tcp_address((one.place.hosts or public_hosts(members))[0], one.place.port, one.key)
+        for one in members.machines
+        if one.tier == "edge" and one.place is not None
+    }
+    if name not in addresses:
+        raise InvalidInput(unknown_name("edge", name, list(addresses)))
+    return addresses[name]
+
+
+def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
+    """A token, and the controller's record of it.  Raises InvalidConfig."""
+    seed = new_seed()
+    invitation = Invitation(key=OwnKey(seed).public, tier=tier, expires_at_s=time.time() + valid_s, max_uses=max_uses)
+    with changing_members(folder) as members:
+        members.invite(invitation, time.time())
+    controller = bytes.fromhex(Keyring(folder / "keys").own.public)
+    return encode_token(Token(tier, controller, public_hosts(members), port_of(members.listen), seed)), invitation
+
+
+def run_first_machine(units: Sequence[Unit], on_ready: Callable[[], None]) -> None:
+    """Run the controller and the node until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start."""
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for unit in units:
+            processes.append(start_unit(unit))
+            stack.callback(processes[-1].stop)
+        keep_running(processes, on_ready)

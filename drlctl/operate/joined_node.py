@@ -1,0 +1,214 @@
+"""The node of a machine that has joined a site: its configuration, and its process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from drlctl.monitoring.http_status import PagesConfig
+from drlctl.monitoring.systemd import counts_as_started
+from drlctl.operate.node import serve
+from drlctl.runtime.config import named_files
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.extras import require
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.workers.release_loader import OtherConfiguration
+from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.training.access import TrainingAccess, allowed_names
+from drlctl.runtime.transport.ip_version import hosts_for_others
+from drlctl.runtime.transport.sockets import host_of, is_local, is_wildcard, port_of
+from drlctl.site.certificate import ensure_certificate
+from drlctl.site.description import parse_description
+from drlctl.site.folder import occupy
+from drlctl.site.follower import Follower
+from drlctl.site.machine import Machine
+
+DEVICE_HTTP = "127.0.0.1:8000"
+DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
+"""The keys of a topology that no server reads."""
+
+
+def node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
+    """The configuration of a machine's node, with the site's description.  Raises InvalidConfig.
+
+    A device finds its edges in its keyring, so they may change while it runs.  An edge uses the cloud that has joined first.
+    A node gets only the settings that it reads, so it does not start again when others change.
+    """
+    scenario = parse_description(description)
+    membership = machine.membership
+    options = machine.options
+    if membership.tier not in TIERS:
+        raise InvalidConfig(f"a {membership.tier} runs no node; for this option, join with the token of a device, an edge or a cloud")
+    is_device = membership.tier == "device"
+    listen = machine.listen
+    if not is_device and not port_of(listen):
+        raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
+    config = NodeConfig(
+        name=membership.name,
+        tier=membership.tier,
+        listen=listen,
+        keys=str(folder / "keys") if machine.needs_keys else "",
+        upstream=machine.addresses(membership.above[0])[0] if membership.tier == "edge" and membership.above else "",
+        announce=scenario.site.discovery and membership.tier == "edge",
+        topology=_select_topology(scenario.topology, membership.tier, options.providers),
+        controller=machine.controller,
+        store_dir=str(folder / "files"),
+        allowed_policies=options.allowed_policies or (),
+        training=TrainingAccess(
+            networks=options.networks or (),
+            data=options.data or {},
+            state_dir=str(folder / "jobs"),
+            train_on=options.train_on or "",
+            private=scenario.fit.data.private,
+        ),
+    )
+    if not is_device:
+        return config
+    workload = scenario.workload
+    known = [address for server in membership.above for address in machine.addresses(server)]
+    reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
+    return replace(
+        config,
+        other_edges=tuple(address for address in options.servers or () if address in known),
+        edges_in_keyring=reaches_all,
+        measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
+        discover=scenario.site.discovery,
+        traces_url=scenario.site.traces_url,
+        max_traces_per_s=scenario.site.max_traces_per_s,
+        deadline_s=workload.deadline_s,
+        max_similarity=workload.max_similarity,
+        allowance=scenario.allowance,
+    )
+
+
+def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] | None) -> Topology:
+    """Of the other tiers, a node reads only the emulated speed.  `providers`: those that the machine's operator has chosen."""
+    for path in named_files(topology):
+        if path not in allowed_names():
+            raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
+    tiers = {name: topology.tier(name) for name in TIERS}
+    changes: dict[str, object] = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
+    changes[tier] = replace(tiers[tier], providers=providers or tiers[tier].providers)
+    if tier != "device":
+        changes |= {key: getattr(Topology(), key) for key in DEVICE_KEYS}
+    return replace(topology, **changes)
+
+
+class SiteConfigurator:
+    """Makes a node's configuration from its membership and its release.  It implements Configurator (runtime/node/workers)."""
+
+    def __init__(self, folder: Path, machine: Machine) -> None:
+        self._folder = folder
+        self._machine = machine
+        self.config = node_config(folder, machine)
+        self.number = 0
+        self.is_outdated = False
+        """Whether the process must start again."""
+
+    def fits(self, description: str) -> bool:
+        """Whether the node has the configuration of this description.  Raises DrlctlError if it could not start with that."""
+        config = node_config(self._folder, self._machine, description)
+        if config.discover or config.announce:
+            require("mdns")
+        if config.traces_url:
+            require("otel")
+            from drlctl.monitoring.traces import endpoint_of
+
+            endpoint_of(config.traces_url)
+        return config == self.config
+
+    def follow_membership(self, newer: Machine) -> None:
+        """Start again if the new membership changes the configuration."""
+        if node_config(self._folder, newer) != node_config(self._folder, self._machine):
+            self.restart()
+
+    def restart(self) -> None:
+        """Let the node finish its requests and end.  Any thread may call it."""
+        if not self.is_outdated:
+            self.is_outdated = True
+            log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def run_node(self, *, exit_with_parent: bool) -> int:
+        """Run the node with the configuration of its first release, and return the exit code."""
+        while True:
+            try:
+                return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
+            except OtherConfiguration as other:
+                self.config = node_config(self._folder, self._machine, other.release.description)
+                self.number = other.release.number
+
+    def _serve(self, config: NodeConfig) -> int:
+        pages = pages_of(self._folder, self._machine)
+        make_front = None
+        if config.tier == "device" and pages is not None:
+            from drlctl.fronts.http.front import HttpFront
+
+            make_front = partial(HttpFront, controller=self._machine.options.live_page or "")
+        if not config.traces_url:
+            return serve(config, pages, None, make_front, configurator=self)
+        from drlctl.monitoring.traces import Traces
+
+        with contextlib.closing(Traces(config.traces_url, config.name, config.max_traces_per_s)) as traces:
+            return serve(config, pages, traces.add, make_front, configurator=self)
+
+
+def http_address(machine: Machine) -> str:
+    """HOST:PORT of the node's pages; empty for none."""
+    default = DEVICE_HTTP if machine.membership.tier == "device" else ""
+    return default if machine.options.http is None else machine.options.http
+
+
+def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:
+    """The node's pages.  If other hosts can reach them, they have HTTPS and need the token.  Raises InvalidConfig."""
+    http = http_address(machine)
+    if not http or is_local(f"http://{http}"):
+        return PagesConfig(address=http) if http else None
+    hosts = filter(None, [machine.options.address, machine.membership.name, socket.gethostname(), *hosts_for_others()])
+    return PagesConfig(address=http, keys=folder / "keys", certificate=ensure_certificate(folder / "keys", hosts))
+
+
+def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = False) -> int:
+    """Run the machine's node until SIGTERM, and return the exit code.  Raises InvalidConfig, also if it runs already.
+
+    If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
+    """
+    os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
+    configurator = SiteConfigurator(folder, machine)
+    config = configurator.config
+    if machine.options.code_dir:
+        sys.path.append(machine.options.code_dir)
+
+    def accept(newer: Machine) -> None:
+        node_config(folder, newer)
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"))
+        stack.enter_context(contextlib.closing(Follower(folder, machine, _query(machine, config), accept, configurator.follow_membership)))
+        try:
+            code = configurator.run_node(exit_with_parent=exit_with_parent)
+        except BaseException:  # a node that is still starting ends on SIGTERM with an exception
+            if not configurator.is_outdated:
+                raise
+            code = 0
+    if configurator.is_outdated and not counts_as_started():  # else systemd starts it again, so that its watchdog waits for the models
+        os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
+    return code
+
+
+def _query(machine: Machine, config: NodeConfig) -> MembershipQuery:
+    """The question with which a server also tells where it is."""
+    if config.tier == "device":
+        return MembershipQuery(request_id=0)
+    exact = machine.options.address or ("" if is_wildcard(config.listen) else host_of(config.listen))
+    hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
+    return MembershipQuery(request_id=0, place=Place(hosts=hosts, port=port_of(config.listen)), is_exact=bool(exact))

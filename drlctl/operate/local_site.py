@@ -1,0 +1,127 @@
+"""A whole site on this host, for `drlctl up` and for live comparisons.
+
+Its controller and its nodes are the processes of any site: `drlctl serve`, and one `drlctl join` for each machine of a scenario.
+They have keys, follow releases, and talk over the loopback interface.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.console.output import note
+from drlctl.envs.live.system import LiveSystem, connect_live
+from drlctl.envs.live.training_job import job_access
+from drlctl.envs.scenario import Scenario
+from drlctl.operate.founding import prepare_node, prepare_site
+from drlctl.operate.publishing import publish
+from drlctl.operate.services import controller_unit, node_unit, start_unit
+from drlctl.policy.choosers import allow_policy, name_chooser
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.config import named_files
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.models.build import ensure_models
+from drlctl.runtime.node.config import NodeConfig, node_configs
+from drlctl.runtime.node.launch import RunningNodes, check_fits_host
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.training.access import ALLOW_VARIABLE, allowed_names
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+from drlctl.site.folder import NODE_NAME
+from drlctl.site.machine import NodeOptions
+from drlctl.site.members import changing_members
+
+CONNECT_S = 10.0
+"""Longest wait for the devices to reach the cloud.  They serve without it, and an emulated link may begin with an outage."""
+LOOK_S = 0.05
+
+
+def find_free_port() -> int:
+    """A port of the loopback interface that is free now.  A process that starts again needs the port that its peers know."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def launch_site(
+    scenario: Scenario,
+    policies: Sequence[ModelPolicy] = (),
+    *,
+    chooser: str = "",
+    http: str = "",
+    folder: Path | None = None,
+    logs: Path | None = None,
+) -> RunningNodes:
+    """Start a new site whose description is the scenario.  The controller is among the result's `processes`.
+
+    `chooser`: a rule, class or agent for each model without one of `policies`; empty: the generalist.
+    `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
+    `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
+    Raises like `publish` and `launch_nodes`.
+    """
+    check_fits_host(scenario.topology, scenario.num_devices)
+    with contextlib.ExitStack() as undo:
+        nodes = undo.enter_context(RunningNodes())
+        folder = folder or nodes.directory
+        nodes.keys = str(folder / "keys")
+        prepare_site(folder, f"tcp://127.0.0.1:{find_free_port()}", f"127.0.0.1:{find_free_port()}")
+        with changing_members(folder) as members:
+            members.has_open_pages = True
+        choosers = dict.fromkeys(scenario.models, name_chooser(chooser))
+        publish(folder, ensure_models(scenario.models), policies, description=scenario, choosers=choosers, tell=note)
+        nodes.processes["controller"] = start_unit(controller_unit(folder), logs or folder)
+
+        options = _allow_scenario(scenario, chooser)
+        first_device = scenario.topology.names("device")[0]
+        for planned in node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
+            home = folder / f"{NODE_NAME}-{planned.name}"
+            own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")
+            if planned.tier == "device" and scenario.topology.num_edges > 1:
+                own = replace(own, servers=tuple(nodes.addresses[name] for name in planned.above))
+            if planned.tier == "device" and chooser:
+                own = replace(own, allowed_policies=(allow_policy(chooser),))
+            if planned.name == first_device:
+                home = folder / NODE_NAME
+                own = replace(own, http=http, live_page=f"http://{members.http}")
+            prepare_node(folder, planned.name, planned.tier, own, home.name)
+            process = start_unit(node_unit(home)._replace(name=planned.name), logs or folder)
+            nodes.add(planned, process, planned.upstream)
+        _wait_for_links(nodes)
+        undo.pop_all()
+    return nodes
+
+
+def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split: str) -> LiveSystem:
+    """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the weights and factors of its training."""
+    trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None)
+    nodes = launch_site(trained, [ModelPolicy(bundle)])
+    edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.names('edge')[0]}"
+    return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load
+
+
+def _allow_scenario(scenario: Scenario, chooser: str) -> NodeOptions:
+    """Allow the nodes to use the scenario's code, data and traces.  Whoever has named these is the operator of all machines."""
+    os.environ[ALLOW_VARIABLE] = ",".join(allowed_names(named_files(scenario.topology)))
+    access = job_access(scenario)
+    options = NodeOptions(http="", networks=access.networks, data=access.data)
+    if chooser or access.networks:
+        options = replace(options, code_dir=str(Path.cwd()))
+    return options
+
+
+def _wait_for_links(nodes: RunningNodes) -> None:
+    """Wait for the device that has started last."""
+    until_s = time.monotonic() + CONNECT_S
+    *_, address = nodes.addresses.values()
+    with Context() as context, Session(context, address) as device:
+        while len(device.status().telemetry) < len(TIERS):
+            if time.monotonic() > until_s:
+                note(f"after {CONNECT_S:g} s, the device does not yet reach the cloud; it serves without it")
+                return
+            time.sleep(LOOK_S)

@@ -1,0 +1,96 @@
+"""One node as a process, with the policies of a device:  python -m drlctl.operate.node --config node.json
+
+`drlctl.runtime.node.process` has neither policies nor status pages; this module adds both.  It imports neither torch nor gymnasium.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from drlctl.console.exit_codes import report
+from drlctl.monitoring.systemd import is_supervised, notifying
+from drlctl.policy.device_policy import PolicyLoader
+from drlctl.policy.fallback import queue_price_fallback
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.host.logs import configure
+from drlctl.runtime.messages import Outcome
+from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.process import run_node
+from drlctl.runtime.node.workers.release_loader import Configurator
+from drlctl.runtime.protocol.policy import Fallback
+from drlctl.runtime.transport.local_link import LocalLink
+
+if TYPE_CHECKING:
+    from drlctl.monitoring.http_status import Health, PagesConfig
+
+
+class Front(Protocol):
+    """The HTTP server of a device, which passes requests to it (drlctl/fronts/http)."""
+
+    address: str
+
+    def open(self, device: str, models: Collection[str], local: LocalLink, keys: Path | None) -> None:
+        """The device listens at this address now."""
+
+    def close(self) -> None:
+        """Stop serving."""
+
+
+def serve(
+    config: NodeConfig,
+    pages: PagesConfig | None = None,
+    on_outcome: Callable[[Outcome], None] | None = None,
+    make_front: Callable[[PagesConfig, Health], Front] | None = None,
+    configurator: Configurator | None = None,
+) -> int:
+    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
+
+    `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.  `make_front`: serves the pages, and requests too.
+    """
+    fallback = _fallback(config)
+    policies = PolicyLoader(config) if config.tier == "device" else None
+    if pages is None and not is_supervised():
+        return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
+    from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
+
+    health = NodeHealth()
+    http = ""
+    on_ready = None
+    with contextlib.ExitStack() as stack:
+        if pages is not None and make_front is not None:
+            front = stack.enter_context(contextlib.closing(make_front(pages, health)))
+            http = front.address
+            on_ready = partial(front.open, keys=Path(config.keys) if config.keys else None)
+        elif pages is not None:
+            http = stack.enter_context(contextlib.closing(pages.serve(health))).address
+        stack.enter_context(notifying(health))
+        return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready, configurator)
+
+
+def _fallback(config: NodeConfig) -> Fallback | None:
+    if config.tier != "device" or not config.cost_model:
+        return None
+    return queue_price_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
+
+
+def main(argv: list[str] | None = None) -> int:
+    """`python -m drlctl.operate.node --config FILE`; returns the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m drlctl.operate.node", description="One node of the runtime.")
+    parser.add_argument("--config", type=Path, required=True, help="JSON file of a NodeConfig")
+    arguments = parser.parse_args(argv)
+    configure()
+    try:
+        return serve(load_node_config(arguments.config))
+    except (DrlctlError, OSError, KeyboardInterrupt) as exc:
+        return report(exc)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,274 @@
+"""The one way to make a release.  It keeps all that the owner does not change: models, policies, description and moves."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec.structs import asdict, replace
+
+from drlctl.agents.heuristics.tuned import TUNED_NAMES
+from drlctl.agents.own_policies import find_factory, find_rule
+from drlctl.envs.scenario import Scenario
+from drlctl.policy.choosers import Chooser, name_chooser
+from drlctl.policy.generalist import follow_description, follow_prices, make_general_policy, measure_reference
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, unknown_name
+from drlctl.runtime.topology import Topology
+from drlctl.site.description import (
+    apply_settings,
+    check_change,
+    format_description,
+    list_changes,
+    list_values,
+    name_models,
+    parse_description,
+    read_description,
+    select_keys,
+)
+from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, site_key
+
+log = logging.getLogger(__name__)
+
+POLICY_KEYS = (
+    "objective.*",
+    "workload.*",
+    "techniques.*",
+    "*_factors*",
+    "topology.compute_power*",
+    "topology.radio*",
+    "topology.telemetry_period_s",
+    "topology.uplink*",
+    "topology.wan*",
+)
+"""Patterns of the keys from which policies are made."""
+TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
+"""Patterns of the keys that a trial can judge.  All others are the owner's demands, whatever they cost."""
+HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
+
+
+def publish(
+    site: Path,
+    model_dirs: Sequence[Path] = (),
+    policies: Sequence[ModelPolicy] = (),
+    mode: RolloutMode = "trial",
+    removed: Sequence[str] = (),
+    *,
+    description: Scenario | None = None,
+    settings: Sequence[str] = (),
+    choosers: Mapping[str, str] | None = None,
+    move: ReleasedMove | None = None,
+    tell: Callable[[str], None] = log.info,
+) -> tuple[Release, Order]:
+    """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
+
+    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
+    `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
+    and description.  `choosers` gives models a rule, class or agent by name; "" is the generalist.  `tell` gets lines for the owner.
+
+    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
+    """
+    key = site_key(site)
+    folder = ReleaseFolder(site)
+    with folder.writing():
+        base = _find_base(folder, tell, may_replace=move is None)
+        before = read_description(site)
+        text = change_description(before, description, settings)
+        mode = _choose_mode(folder, list_changes(before, text), mode, has_more=bool(model_dirs or policies or choosers))
+        if description is None:
+            text = _adopt_training(text, policies)
+        models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
+        if before and description is not None:
+            _check_models(description, [one.model for one in models])
+        models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
+        draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
+        _check_speeds(parse_description(text).topology, folder.manifest(models[0]).full_reference_s)
+        chosen = _choose_policies(folder, base, draft, policies, choosers or {}, tell)
+        release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
+        if before:
+            for line in list_changes(before, release.description).values():
+                tell(line)
+        return release, folder.order(release.number, mode)
+
+
+def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
+    """The `choosers` of `publish` for the value of --policy: for these models, or else for all of the site.
+
+    A tuned rule still lacks its constants.  It runs no file of the user.  Raises InvalidInput for an unknown name or a missing file.
+    """
+    if not target:
+        return {}
+    chooser = name_chooser(target)
+    if chooser == "generalist":
+        chooser = ""
+    elif chooser == target and ":" not in target and target not in TUNED_NAMES:
+        find_factory(target)
+    models = [load_manifest(model_dir).model for model_dir in model_dirs]
+    return dict.fromkeys(models or parse_description(read_description(site)).models, chooser)
+
+
+def change_description(before: str, description: Scenario | None, settings: Sequence[str]) -> str:
+    """The text of a description after the owner's change.  `before` is empty for a new site.  Raises InvalidConfig."""
+    if any(setting.strip().startswith(("model", "other_models")) for setting in settings):
+        raise InvalidConfig(f"--set cannot change a site's models; {HOW_TO_CHANGE_MODELS}")
+    given = before if description is None else format_description(description)
+    after = apply_settings(given, settings)
+    check_change(before or given, after)
+    return after
+
+
+def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
+    """The release that the next one changes: the one that was ordered last, unless it has yet to pass a trial."""
+    present = folder.present()
+    if not present:
+        return Release(number=1, models=(), policies={})
+    coming, mode = folder.coming()
+    if coming in (0, present):
+        return folder.read(present).release
+    if mode != "trial":
+        return folder.read(coming).release
+    if not may_replace:
+        raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
+    tell(f"this ends the trial of release {coming}: release its models and policies again if you want them")
+    return folder.read(present).release
+
+
+def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMode, *, has_more: bool) -> RolloutMode:
+    """A trial that fails must take neither a demand with it, nor an earlier order that is not yet carried out.
+
+    `has_more`: whether the release has models or policies, which should have their trial.
+    """
+    in_use = folder.state().view.present
+    if mode != "trial" or not in_use:
+        return mode
+    coming, coming_mode = folder.coming()
+    untried = sorted(changes.keys() - select_keys(changes, TRIED_KEYS))
+    if coming not in (0, in_use) and coming_mode != "trial":
+        untried.append(f"release {coming}")
+    if not untried:
+        return mode
+    if has_more:
+        raise InvalidRelease(f"{untried[0]} has no trial; release the rest when that is in use, or give --no-trial")
+    return "direct"
+
+
+def _adopt_training(description: str, policies: Sequence[ModelPolicy]) -> str:
+    """The description with the weights that these policies were trained for, except for those that the owner has set."""
+    weights = {f"objective.{name}": value for policy in policies for name, value in asdict(policy.cost_model.objective).items()}
+    given = list_values(description)
+    return apply_settings(description, [f"{key}={value}" for key, value in weights.items() if key not in given])
+
+
+def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel], removed: Sequence[str]) -> tuple[ReleasedModel, ...]:
+    if len({one.model for one in added}) < len(added):
+        raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
+    models = {one.model: one for one in kept}
+    for name in removed:
+        if models.pop(name, None) is None:
+            raise InvalidRelease(unknown_name("model of the site", name, list(models)))
+    models |= {one.model: one for one in added}
+    if not models:
+        raise InvalidRelease("a release needs a model, and this one would have none")
+    return tuple(models.values())
+
+
+def _check_models(description: Scenario, models: Sequence[str]) -> None:
+    """A file that is older than a model's release must not remove that model.  A file may also name no model."""
+    if set(description.models) not in (set(models), {parse_description("").model}):
+        raise InvalidConfig(
+            f"the scenario has the models {', '.join(description.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
+        )
+
+
+def _check_speeds(topology: Topology, full_model_s: float) -> None:
+    """A node that should be faster than its host would not start, and so could not follow a rollback either."""
+    for usual, groups in ((topology.device, topology.devices), (topology.edge, topology.edges)):
+        for name, group in groups.items():
+            if usual.slowdown_for(full_model_s) * group.time_factor < 1:
+                raise InvalidConfig(f"{name} cannot be emulated as faster than its host; raise its time_factor, got {group.time_factor}")
+
+
+def _ensure_privacy(
+    folder: ReleaseFolder, model: ReleasedModel, base: Release, scenario: Scenario, tell: Callable[[str], None]
+) -> ReleasedModel:
+    """The model with measurements of what its cuts reveal, if the site's limit needs them or its last version had them.
+
+    Other weights reveal other things, so a version never takes the measurements of another.
+    """
+
+    def is_measured(one: ReleasedModel) -> bool:
+        return any(info.reconstruction_ssim for info in folder.manifest(one).variants.values())
+
+    measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
+    if model.version in measured:
+        return measured[model.version]
+    if not measured and scenario.workload.max_similarity in (0, 1):
+        return model
+    with TemporaryDirectory(prefix="drlctl-") as name:
+        try:
+            from drlctl.operate.privacy import attack_model
+
+            tell(f"measuring what the cuts of {model.model} reveal of a picture, which may take minutes")
+            copy = shutil.copytree(folder.model_dir(model), Path(name) / "model")
+            attack_model(copy, lambda *_: None).store(copy)
+        except DrlctlError as exc:
+            tell(f"under a privacy limit, {model.model} stays on the devices, because its cuts cannot be measured: {exc}")
+            return model
+        return folder.add_model(copy)
+
+
+def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:
+    """A move ends an earlier move of either edge."""
+    if move is None:
+        return base.moves
+    return (*(one for one in base.moves if one.source not in (move.source, move.target)), move)
+
+
+def _choose_policies(
+    folder: ReleaseFolder,
+    base: Release,
+    draft: Release,
+    policies: Sequence[ModelPolicy],
+    choosers: Mapping[str, str],
+    tell: Callable[[str], None],
+) -> dict[str, ModelPolicy]:
+    """A policy for each model of the draft, which keeps to the draft's description."""
+    given = {policy.cost_model.model: policy for policy in policies}
+    if unknown := {*given, *choosers} - draft.versions.keys():
+        raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
+    scenario = parse_description(draft.description)
+    is_outdated = select_keys(list_changes(base.description, draft.description), POLICY_KEYS)
+    chosen = {}
+    for model in draft.models:
+        name = model.model
+        manifest = folder.manifest(model)
+        scenario.allowance.check(manifest)
+        if name in given:
+            policy = follow_prices(given[name], scenario, tell)
+            if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
+                tell(f"the policy for {name} has lossy choices that the site's description does not allow, so devices leave them out")
+        elif name in choosers or name not in base.policies:
+            policy = make_general_policy(measure_reference(folder.model_dir(model), scenario), scenario, choosers.get(name, ""))
+        else:
+            policy = folder.policy(base, name)
+            if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
+                policy = follow_description(policy, measure_reference(folder.model_dir(model), scenario), scenario, tell)
+        policy.bundle.check_built(manifest)
+        _check_rule(policy)
+        chosen[name] = policy
+    return chosen
+
+
+def _check_rule(policy: ModelPolicy) -> None:
+    """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
+    if find_rule(policy.chooser) is None:
+        return
+    try:
+        Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
+    except InvalidInput as exc:
+        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy generalist --no-trial`") from exc

@@ -1,0 +1,95 @@
+"""The operator's side of a release: releasing a trained version, and following its rollout in the site's folder."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from drlctl.experiments.studies.fit.run import TrainedVersion
+from drlctl.operate.publishing import publish
+from drlctl.runtime.artifacts.release import Release
+from drlctl.runtime.errors import InvalidRelease
+from drlctl.runtime.messages import RolloutView
+from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
+
+LOOK_S = 0.1
+"""Time between two looks at the controller's state."""
+TAKEN_S = 10.0
+"""A controller that runs has taken an order up by then, unless the files are very large."""
+CATCH_UP_S = 15.0
+"""Longest wait for the last nodes once a release is in use.  The controller forgets a node that has gone after 10 s."""
+
+
+class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of an order."""
+
+    release: int
+    result: Literal["everywhere", "in use", "withdrawn"]
+    """`in use`: some nodes have yet to catch up."""
+    reason: str
+    rollout: RolloutView
+
+
+def release_trained(
+    site: Path, version: TrainedVersion, mode: RolloutMode = "trial", tell: Callable[[str], None] = print
+) -> tuple[Release, Order]:
+    """Order the rollout of a trained version.
+
+    Raises InvalidRelease unless it is better than the version that the site serves and harms no class or client, and like `publish`.
+    """
+    if not version.comparison.is_better:
+        raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
+    releases = ReleaseFolder(site)
+    served = releases.read(number).release.versions.get(version.model) if (number := releases.present()) else None
+    if served not in (None, version.old_version, version.version):
+        raise InvalidRelease(
+            f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
+            f" `drlctl release {version.folder}` releases it all the same"
+        )
+    return publish(site, [Path(version.folder)], mode=mode, tell=tell)
+
+
+def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
+    """Wait until an order is carried out, or has failed, also through restarts of the controller.  `tell` gets each news once."""
+    folder = ReleaseFolder(site)
+    began_at_s = time.monotonic()
+    in_use_at_s: float | None = None
+    told: list[str] = []
+    while True:
+        state = folder.state()
+        now_s = time.monotonic()
+        if state.order_id >= order.id and state.view.present == order.number:
+            in_use_at_s = in_use_at_s or now_s
+        if (end := end_of(order, state, is_patient=now_s - (in_use_at_s or now_s) < CATCH_UP_S)) is not None:
+            return end
+        news = _news(order, state) if state.order_id >= order.id else []
+        if not news and now_s - began_at_s > TAKEN_S:
+            news = [f"release {order.number} waits for the controller of {site}; is it running?"]
+        for line in news:
+            if line not in told:
+                tell(line)
+        told = news
+        time.sleep(LOOK_S)
+
+
+def end_of(order: Order, state: RolloutState, *, is_patient: bool) -> RolloutEnd | None:
+    """What became of an order; None while that is open.  `is_patient`: wait for nodes that are behind."""
+    view = state.view
+    if state.order_id < order.id or view.candidate == order.number:
+        return None
+    if view.present != order.number:
+        reason = view.news if state.order_id == order.id else f"release {order.number} is withdrawn: a later order has replaced it"
+        return RolloutEnd(release=order.number, result="withdrawn", reason=reason, rollout=view)
+    if view.behind and is_patient:
+        return None
+    return RolloutEnd(release=order.number, result="in use" if view.behind else "everywhere", reason=view.news, rollout=view)
+
+
+def _news(order: Order, state: RolloutState) -> list[str]:
+    view = state.view
+    errors = [f"{node.name} cannot load it: {node.release.error}" for node in view.nodes if node.release.error]
+    return [view.news if view.candidate == order.number else f"release {order.number} is in use, and the nodes change over", *errors]

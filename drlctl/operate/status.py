@@ -1,0 +1,212 @@
+"""The status of a running system: what its nodes and its controller answer, and what is wrong."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from drlctl.monitoring.route_map import losses, route_map
+from drlctl.runtime.errors import MalformedMessage, OtherVersion
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
+from drlctl.runtime.messages.route_map import RouteMap
+from drlctl.runtime.protocol.identity import other_version_text
+from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.session import RETRY_S, session_ids
+from drlctl.runtime.transport.sockets import Context, Poller
+
+ANSWER_S = 2.0
+"""Time in which a process must answer."""
+
+
+class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A process without a usable answer."""
+
+    reason: str
+    is_other_version: bool = False
+    """Whether it runs, but this version of drlctl cannot talk to it."""
+
+
+class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The answers of all processes."""
+
+    processes: dict[str, StatusReport | ControllerReport | Silent]
+    """By name.  A process that was given by its address and does not answer has the address as its name."""
+    problems: tuple[str, ...]
+    """What does not work, the worst first."""
+    routes: RouteMap = RouteMap()
+    """Which devices use which edges.  If it comes from the controller, it counts the requests of the last 10 s."""
+
+    @property
+    def nodes(self) -> dict[str, StatusReport]:
+        """The nodes that answer, from the device up."""
+        nodes = [(name, report) for name, report in self.processes.items() if isinstance(report, StatusReport)]
+        return dict(sorted(nodes, key=lambda node: (TIERS.index(node[1].tier), node[0])))
+
+
+class Questions:
+    """Connections to all processes of a system.  Not thread-safe."""
+
+    def __init__(self, context: Context, addresses: Mapping[str, str]) -> None:
+        """`addresses`: by name; a process without a known name has its address as the name."""
+        self._addresses = dict(addresses)
+        self._dealers = {name: context.dealer(address) for name, address in addresses.items()}
+        self._poller = Poller(list(self._dealers.values()))
+        self._ids = session_ids()
+
+    def ask(self, limit_s: float = ANSWER_S) -> SystemStatus:
+        """Ask all processes at the same time."""
+        request_id = next(self._ids)
+        until_s = time.monotonic() + limit_s
+        answers: dict[str, StatusReport | ControllerReport | Silent] = {}
+        unsent = set(self._dealers)
+        while len(answers) < len(self._dealers) and time.monotonic() < until_s:
+            unsent -= {name for name in unsent if self._dealers[name].send(to_frames(StatusQuery(request_id=request_id)))}
+            self._poller.wait(RETRY_S)
+            for name in self._dealers.keys() - answers.keys():
+                answer = self._read(name, request_id)
+                if answer is not None:
+                    answers[name] = answer
+        silent = {name: Silent(reason=f"{self._addresses[name]} does not answer") for name in self._dealers}
+        return status_of({name: answers.get(name, silent[name]) for name in self._dealers})
+
+    def close(self) -> None:
+        """Close all connections."""
+        for dealer in self._dealers.values():
+            dealer.close()
+
+    def _read(self, name: str, request_id: int) -> StatusReport | ControllerReport | Silent | None:
+        """The answer to this question, if it has arrived."""
+        while (frames := self._dealers[name].recv()) is not None:
+            try:
+                message = from_frames(frames)[0]
+            except OtherVersion as exc:
+                return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_other_version=True)
+            except MalformedMessage as exc:
+                return Silent(reason=f"{self._addresses[name]} answers nonsense: {exc}")
+            if getattr(message, "request_id", None) != request_id:
+                continue  # it is late
+            if isinstance(message, StatusReport | ControllerReport):
+                return message
+            return Silent(reason=f"{self._addresses[name]}: {message.message}" if isinstance(message, Refused) else "it is no node")
+        return None
+
+
+def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
+    """The status of these processes, with their own names where they answer."""
+    named: dict[str, StatusReport | ControllerReport | Silent] = {}
+    for given, report in processes.items():
+        name = report.name if isinstance(report, StatusReport) else "controller" if isinstance(report, ControllerReport) else given
+        named[given if name in named else name] = report
+    silent = {name: report for name, report in named.items() if isinstance(report, Silent)}
+    down = [report.reason if report.is_other_version else f"{name} is DOWN: {report.reason}" for name, report in silent.items()]
+    upgrades = [sentence for report in named.values() if not isinstance(report, Silent) for sentence in report.upgrades]
+    lost = [
+        f"{name} does not reach the {TIERS[TIERS.index(report.tier) + 1]}"
+        for name, report in named.items()
+        if isinstance(report, StatusReport) and report.links and len(report.telemetry) < 2
+    ]
+    stopping = [f"{name} is stopping" for name, report in named.items() if not isinstance(report, Silent) and report.stopping]
+    controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
+    routes = _routes(named)
+    return SystemStatus(
+        processes=named,
+        routes=routes,
+        problems=(
+            *down,
+            *upgrades,
+            *lost,
+            *(sentence for edge, sentence in losses(routes).items() if edge not in silent),
+            *_other_versions(named),
+            *stopping,
+            *(sentence for report in controllers for sentence in report.limits),
+            *_unloaded(named),
+            *_troubles(named),
+            *(f"and {rest} more with a fault" for report in controllers if (rest := report.num_troubled - len(report.troubles)) > 0),
+            *_drifts(named),
+            *(f"and {rest} more with drift" for report in controllers if (rest := report.num_drifting - len(report.drift)) > 0),
+        ),
+    )
+
+
+def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
+    """The map of the devices that were asked, unless a controller knows more."""
+    routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
+    asked = route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
+    told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
+    return max(asked, *told, RouteMap(), key=lambda each: each.num_devices)
+
+
+def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
+    """A line for each node that another does not use, because it has another version of a model."""
+    for name, report in processes.items():
+        if not isinstance(report, StatusReport) or not report.telemetry:
+            continue
+        own = report.telemetry[0].versions
+        peers = [(f"the {node.tier}", node.versions, node.other_versions) for node in report.telemetry[1:]]
+        peers += [(f"the edge {edge.name!r}", edge.versions, ()) for edge in report.edges if edge.state not in ("in use", "ready")]
+        for peer, versions, others in peers:
+            for model, version in own.items():
+                if versions.get(model, version) != version and version not in others:
+                    yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
+
+
+def _unloaded(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """A line for each server, and each device that is starting, that cannot load a release.  `_troubles` has the other devices."""
+    errors: dict[str, str] = {}
+    for name, report in processes.items():
+        if isinstance(report, ControllerReport):
+            errors |= {node.name: node.release.error for node in report.rollout.nodes if node.name not in report.troubles}
+        elif isinstance(report, StatusReport) and report.tier != "device":
+            errors[name] = report.release.error
+    return [f"{name} cannot load a release: {error}" for name, error in errors.items() if error]
+
+
+def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """A line for each device that does not get its decisions as it should.  Its own word counts before the controller's."""
+    told = {name: text for report in processes.values() if isinstance(report, ControllerReport) for name, text in report.troubles.items()}
+    own = {name: report.policy.trouble for name, report in processes.items() if isinstance(report, StatusReport) and report.policy}
+    return [f"{name} {trouble}" for name, trouble in (told | own).items() if trouble]
+
+
+def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """The drift that devices have reported to the controller; without one, that of the devices that were asked."""
+    controllers = [report.drift for report in processes.values() if isinstance(report, ControllerReport)]
+    own = {name: report.drift for name, report in processes.items() if isinstance(report, StatusReport)}
+    devices = [device for known in controllers or [own] for device in known.items()]
+    return [f"drift: {drift.describe()} (seen by {name})" for name, parts in devices for drift in parts if drift.is_beyond_limit]
+
+
+def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:
+    """The status with only those requests that have ended since `before`."""
+    earlier = before.nodes
+    processes = {
+        name: _recent(report, earlier.get(name)) if isinstance(report, StatusReport) else report for name, report in now.processes.items()
+    }
+    return SystemStatus(processes=processes, problems=now.problems, routes=_routes(processes))
+
+
+def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
+    """The same for one node; all its requests if it has started again since then."""
+    if before is None or before.pid != now.pid:
+        return now
+    counted = {msgspec.structs.replace(one, num_requests=0): one.num_requests for one in before.decisions}
+    decisions = [
+        msgspec.structs.replace(one, num_requests=one.num_requests - counted.get(msgspec.structs.replace(one, num_requests=0), 0))
+        for one in now.decisions
+    ]
+    sent = {route.edge: route.num_sent for route in before.routes}
+    return msgspec.structs.replace(
+        now,
+        routes=tuple(msgspec.structs.replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
+        counters={name: number - before.counters.get(name, 0) for name, number in now.counters.items()},
+        decisions=tuple(one for one in decisions if one.num_requests),
+        latencies=_growth(now.latencies, before.latencies) if now.latencies is not None and before.latencies is not None else now.latencies,
+    )
+
+
+def _growth(now: LatencyCounts, before: LatencyCounts) -> LatencyCounts:
+    numbers = tuple(new - old for new, old in zip(now.numbers, before.numbers, strict=True))
+    return LatencyCounts(numbers=numbers, total_s=max(0.0, now.total_s - before.total_s))

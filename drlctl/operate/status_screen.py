@@ -1,0 +1,265 @@
+"""The status of a running system as text that fits 80 columns."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TextIO
+
+from drlctl.experiments.output.report import Grid
+from drlctl.experiments.output.terminal import print_grid, print_lines
+from drlctl.monitoring.route_map import grouped, label_of
+from drlctl.operate.status import Silent, SystemStatus
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, RolloutView, StatusReport
+from drlctl.runtime.messages.route_map import IN_USE, SILENT, RouteMap
+
+FEW_DEVICES = 4
+"""More devices are shown in groups."""
+LABEL_CHARS = 24
+SHOWN_DECISIONS = 8
+
+
+def print_status(status: SystemStatus, file: TextIO, since: str = "since the start") -> None:
+    """Print what is wrong, then nodes, links, routes, decisions and the controller.  `since`: the time in which requests were counted."""
+    nodes = list(status.nodes.values())
+    devices = [node for node in nodes if node.tier == "device"]
+    _print_text(status.problems or ["everything works"], file)
+    has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
+    for grid in (_nodes(status), _links(nodes, has_map=has_map), *([_edge_grid(status.routes)] if has_map else [])):
+        if grid.rows:
+            _print_text([""], file)
+            print_grid(grid, file)
+    if has_map:
+        _print_text(["", *_route_lines(status.routes)], file)
+    if edges := [line for node in nodes for line in _edges(node, is_alone=status.routes.num_devices <= 1)]:
+        _print_text(["", *edges], file)
+    if contents := [*_loaded(status), *_software(status)]:
+        _print_text(["", *contents], file)
+    if devices:
+        _print_text(["", *_answers(devices, since)], file)
+    if decisions := [one for device in devices for one in device.decisions]:
+        _print_text([""], file)
+        print_grid(_decisions(decisions), file)
+    for report in status.processes.values():
+        if isinstance(report, ControllerReport) and report.rollout.nodes:
+            _print_text([""], file)
+            print_grid(_holdings(report.rollout), file)
+    _print_text(["", *_controllers(status)], file)
+
+
+def _print_text(lines: Iterable[str], file: TextIO) -> None:
+    print_lines(lines, file, wrap=True)
+
+
+def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:
+    """The tiers that were not asked, as the nodes below see them."""
+    nodes = status.nodes.values()
+    asked = {node.tier for node in nodes}
+    return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
+
+
+def _edge_grid(routes: RouteMap) -> Grid:
+    """Each edge as the devices see it, with its share of the requests that go to edges."""
+    total = sum(edge.seen.num_sent for edge in routes.edges)
+    rows = [
+        (
+            _clipped(edge.seen.edge),
+            "LOST" if edge.seen.state == SILENT else edge.seen.state if len(edge.seen.state) <= len("stopping") else "unusable",
+            str(edge.num_devices),
+            f"{edge.seen.num_sent / total:.0%}" if total else "-",
+            f"{edge.speed:.0%}" if edge.speed else "-",
+            str(edge.seen.cores or "-"),
+            _time(edge.seen.backlog_s) if edge.seen.cores else "-",
+            f"{edge.seen.rate_bytes_per_s / 1e6:.3g}" if edge.seen.rate_bytes_per_s else "-",
+        )
+        for edge in routes.edges
+    ]
+    return Grid(header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
+
+
+def _route_lines(routes: RouteMap) -> list[str]:
+    """A line for each group of devices, with the share of its requests that each edge gets."""
+    lines = []
+    for group in routes.groups:
+        total = sum(group.sent.values())
+        used = [f"{edge} {number / total:.0%}" if total else edge for edge, number in group.sent.items()]
+        lines.append(f"{group.label} -> {', '.join(used) or 'no edge'}" + (f"; LOST: {', '.join(group.lost)}" if group.lost else ""))
+    rest = routes.num_devices - sum(group.num_devices for group in routes.groups)
+    return [*lines, f"{rest} more devices have other routes"] if rest else lines
+
+
+def _clipped(label: str) -> str:
+    return label if len(label) <= LABEL_CHARS else f"{label[: LABEL_CHARS - 13]}...{label[-10:]}"
+
+
+def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
+    """The addresses of the edges that a device knows, if it is the only one; or where the service of an edge is."""
+    lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"] if node.moved_to else []
+    for edge in sorted(node.edges, key=lambda edge: edge.state != IN_USE) if is_alone else ():
+        which = f"{edge.name or 'an edge'} at {split_address(edge.address)[0]}"
+        lines.append(f"{node.name} uses {which}" if edge.state == IN_USE else f"{node.name} knows {which}: {edge.state}")
+    return lines
+
+
+def _loaded(status: SystemStatus) -> list[str]:
+    """The models in memory, with the nodes that have them."""
+    nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_told(status)}
+    holders: dict[str, list[str]] = {}
+    for name, node in nodes.items():
+        holders.setdefault(", ".join(node.versions) or "no model", []).append(name)
+    return [f"in memory of {_listed(names)}: {loaded}" for loaded, names in holders.items()]
+
+
+def _software(status: SystemStatus) -> list[str]:
+    """The versions of drlctl, with the processes that run them."""
+    answers = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
+    told = {
+        name: version
+        for report in answers.values()
+        if isinstance(report, ControllerReport)
+        for name, version in report.device_software.items()
+    }
+    runners: dict[str, list[str]] = {}
+    for name, version in (told | {name: report.software for name, report in answers.items()}).items():
+        runners.setdefault(version, []).append(name)
+    return [f"drlctl on {_listed(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(map(label_of, grouped(names)) if len(names) > 2 * FEW_DEVICES else names)
+
+
+def _nodes(status: SystemStatus) -> Grid:
+    """Queue, memory and requests of each node, then of tiers that only a node below has told about."""
+    nodes = status.nodes
+    devices = [name for name, node in nodes.items() if node.tier == "device"]
+    groups = grouped(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
+    groups += [[name] for name in nodes if name not in devices]
+    rows = [_group_row(label_of(names), [nodes[name] for name in names]) for names in groups]
+    rows += [_node_row(tier, seen, None, False) for tier, seen in _told(status).items()]
+    silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
+    rows += [(name, "REFUSED" if report.is_other_version else "DOWN", *["-"] * 5) for name, report in silent.items()]
+    return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
+
+
+def _group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, ...]:
+    """The requests of all these nodes, and the state of the one with the longest backlog."""
+    counters = sum((Counter(node.counters) for node in nodes), Counter[str]())
+    busiest = max((node.telemetry[0] for node in nodes), key=lambda telemetry: telemetry.backlog_s)
+    return _node_row(label, busiest, counters, any(node.stopping for node in nodes))
+
+
+def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
+    failed = sum(number for counter, number in (counters or {}).items() if counter.startswith("failed_"))
+    return (
+        name,
+        "stopping" if stopping else "up",
+        str(telemetry.num_waiting),
+        _time(telemetry.backlog_s),
+        f"{telemetry.memory_bytes / 1e6:.0f} MB",
+        str(counters.get("results", 0)) if counters is not None else "-",
+        str(failed) if counters is not None else "-",
+    )
+
+
+def _links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
+    """The link from each node to the one above, then those that only a node below has told about.  A map of routes has the uplinks."""
+    asked = {node.tier for node in nodes}
+    rows = []
+    for node in nodes:
+        tiers = TIERS[TIERS.index(node.tier) :]
+        for index, (link, lower, upper) in enumerate(zip(node.links, tiers, tiers[1:], strict=False)):
+            if index and lower in asked:
+                break
+            if has_map and lower == "device":
+                continue
+            home = node.routes[0].edge if node.routes else "edge"
+            names = {"edge": home, node.tier: node.name}
+            state = "up" if len(node.telemetry) > index + 1 else "DOWN"
+            rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
+            way = f"{link.outstanding_bytes / 1e3:.3g} kB"
+            rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _time(link.delay_s), way))
+    return Grid(header=("link", "state", "rate", "delay", "on the way"), rows=tuple(rows))
+
+
+def _answers(devices: Sequence[StatusReport], since: str) -> list[str]:
+    """How many requests the devices answered in time, how fast, and why others failed."""
+    failed = Counter[str]()
+    for device in devices:
+        failed.update({name.removeprefix("failed_"): number for name, number in device.counters.items() if name.startswith("failed_")})
+    numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
+    num_answered = sum(numbers)
+    num_failed = failed.total()
+    missed = f"{num_failed} missed ({num_failed / max(1, num_answered + num_failed):.1%})"
+    total = num_answered + num_failed
+    lines = [f"{total} request{'s' if total != 1 else ''} {since}, {missed}"]
+    if num_failed:
+        lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
+    if num_answered:
+        lines.append(f"latency: half within {_quantile(numbers, 0.5)}, 95% within {_quantile(numbers, 0.95)}")
+    return lines
+
+
+def _quantile(numbers: Sequence[int], share: float) -> str:
+    """The bound of the histogram's buckets below which this share of the latencies lies."""
+    index = next(index for index, total in enumerate(itertools.accumulate(numbers)) if total >= share * sum(numbers))
+    return _time(LATENCY_BOUNDS_S[index]) if index < len(LATENCY_BOUNDS_S) else f"more than {_time(LATENCY_BOUNDS_S[-1])}"
+
+
+def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
+    """The most frequent decisions, with their share of the requests and how many of them failed."""
+    has_models = len({one.model for one in decisions}) > 1
+    total = Counter[tuple[str, ...]]()
+    failed = Counter[tuple[str, ...]]()
+    for one in decisions:
+        place = f"{one.model}: {one.place}" if has_models else one.place
+        kind = (place, one.variant, str(one.exit), one.decided_by)
+        total[kind] += one.num_requests
+        failed[kind] += one.num_requests if one.status != "ok" else 0
+    shown = total.most_common(SHOWN_DECISIONS)
+    rows = [(*kind, f"{number / total.total():.1%}", str(failed[kind])) for kind, number in shown if number]
+    if rest := total.total() - sum(number for _, number in shown):
+        rows.append((f"{len(total) - len(shown)} others", "", "", "", f"{rest / total.total():.1%}", ""))
+    return Grid(header=("computed on", "variant", "exit", "decided by", "share", "failed"), rows=tuple(rows))
+
+
+def _holdings(rollout: RolloutView) -> Grid:
+    """The releases of the nodes that report to a controller."""
+    rows: list[tuple[str, ...]] = []
+    for node in rollout.nodes:
+        others = ", ".join(str(number) for number in node.release.held if number != node.release.present)
+        rows.append((node.name, node.tier, str(node.release.present or "none"), others or "-"))
+    if rest := rollout.num_nodes - len(rows):
+        rows.append((f"{rest} others", "", f"{rollout.num_more_behind} behind", ""))
+    return Grid(header=("node", "tier", "runs release", "also holds"), rows=tuple(rows))
+
+
+def _controllers(status: SystemStatus) -> list[str]:
+    """The controller with its release and its counts."""
+    lines = []
+    for name, report in status.processes.items():
+        if isinstance(report, ControllerReport):
+            if report.rollout.present:
+                lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
+            if report.num_devices > 1:
+                lines.append(f"{name}  follows {report.num_devices} devices")
+            lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
+            lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]
+    if "controller" not in status.processes:
+        lines.append("controller  none was asked; `decided by` shows who decides")
+    return lines
+
+
+def _counts(by_reason: dict[str, int]) -> str:
+    """Counts by `by/reason` in words."""
+    parts = []
+    for key, number in by_reason.items():
+        by, _, reason = key.partition("/")
+        parts.append(f"{number} by {by}" + ("" if reason == "policy" else f" ({reason.replace('_', ' ')})"))
+    return ", ".join(parts)
+
+
+def _time(seconds: float) -> str:
+    return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"

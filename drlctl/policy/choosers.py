@@ -1,0 +1,252 @@
+"""Choosers: the rules, classes and agents that decide on a device in place of a bundle's network.
+
+A release only names a chooser.  The device compares that name with those of the classes and agents that its operator has allowed, and
+runs its own copy.  So nothing that arrives is imported or unpickled.
+
+A class or an agent runs in a child process, so that it can neither stall nor end the node, which also stays free of torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.agents.own_policies import AGENT_SUFFIX, CheckedPolicy, find_factory, find_rule
+from drlctl.agents.policy import NoDecision
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.speeds import TierSpeed, at_speeds
+from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
+from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
+
+PATIENCE_S = 120.0
+"""A process that is silent for so long hangs.  That is enough to import torch on a small board."""
+RESTART_S = 5.0
+"""Shortest time from the last question to a process that has ended, to its next start."""
+MAX_OUTCOMES = 1000
+"""Most outcomes that wait for a chooser that is busy."""
+
+
+def _find_file(target: str) -> str:
+    """The path in `AGENT.zip` or `FILE.py:Class`; empty for any other name."""
+    path = target.rpartition(":")[0] or target
+    return path if path.endswith((AGENT_SUFFIX, ".py")) else ""
+
+
+def name_chooser(target: str) -> str:
+    """The name by which a release calls a rule, `module:Class`, `FILE.py:Class` or `AGENT.zip`.
+
+    A file counts by its name and its content, in whatever folder it is.  Raises InvalidInput if it cannot be read.
+    """
+    if not (path := _find_file(target)):
+        return target
+    try:
+        digest = hashlib.sha256(Path(path).read_bytes()).hexdigest()
+    except OSError as exc:
+        raise InvalidInput(f"cannot read the policy {path}: {exc.strerror}") from exc
+    return f"{Path(target).name}@{digest[:12]}"
+
+
+def allow_policy(target: str) -> str:
+    """The entry of `allowed_policies` for a class or an agent, with an absolute path.  Raises InvalidInput for a missing file."""
+    if name_chooser(target) == target:
+        return target
+    return str(Path(target).absolute())
+
+
+def find_allowed(chooser: str, allowed: Sequence[str]) -> str:
+    """The entry of `allowed` that a release calls `chooser`.  Raises NotAllowed if there is none, and InvalidInput for a missing file."""
+    name = chooser.rpartition("@")[0] or chooser
+    for target in allowed:
+        if Path(target).name == name and name_chooser(target) == chooser:
+            return target
+    raise NotAllowed(
+        f"{REFUSAL} {chooser} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
+    )
+
+
+class Chooser:
+    """A rule, class or agent in this process, whose cost models have the speeds of the nodes.
+
+    It is made anew when a tier reports its first speed.  From then on it keeps its state, and sees a change of a speed in the
+    `time_factor` of that node.  Only a named rule without a state is made anew for each change.
+    """
+
+    def __init__(self, target: str, decisions: CostModel, catalogue: CostModel) -> None:
+        """`target`: as on the command line.  Raises InvalidInput if it cannot be imported or made."""
+        self._target = target
+        self._factory = find_factory(target)
+        self._decisions = decisions
+        self._catalogue = catalogue
+        self._speeds: dict[Tier, TierSpeed] = {}
+        self._factors = [1.0] * len(TIERS)
+        self.outcomes: deque[Outcome] = deque()
+        """The policy gets them before its next decision."""
+        self._make(decisions, catalogue)
+
+    def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
+        """Decide one request.  Raises InvalidDecision for a choice that is not allowed, and whatever the policy raises."""
+        while self.outcomes:
+            outcome = self.outcomes.popleft()
+            if outcome.request_id in self._open:
+                self._open.remove(outcome.request_id)
+                self._policy.observe(outcome)
+        self.follow(speeds)
+        nodes = zip(observation.nodes, self._factors, strict=True)
+        scaled = tuple(replace(node, time_factor=node.time_factor * factor) for node, factor in nodes)
+        self._open.add(observation.request_id)
+        decision = self._policy.decide(replace(observation, nodes=scaled))
+        if not observation.routes:  # else it may name another route, or the direct one shows the cloud as its edge
+            for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
+                if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
+                    raise InvalidDecision(f"{decision.label()} needs the {tier}, which the device does not reach")
+        return decision
+
+    def follow(self, speeds: dict[Tier, TierSpeed]) -> None:
+        """Take in the speeds of the tiers.  Raises InvalidInput if the policy cannot be made with them."""
+        if speeds == self._speeds:
+            return
+        catalogue = at_speeds(self._catalogue, speeds)
+        is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
+        if is_stateless or speeds.keys() != self._speeds.keys():
+            self._make(at_speeds(self._decisions, speeds), catalogue)
+        self._speeds = speeds
+        self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(catalogue), self._made_s, strict=True)]
+
+    def _make(self, decisions: CostModel, catalogue: CostModel) -> None:
+        self._policy = CheckedPolicy(self._target, self._factory, decisions, catalogue)
+        self._policy.reset(int.from_bytes(os.urandom(3)))  # devices must not draw the same numbers
+        self._made_s = _sum_times_s(catalogue)
+        self._open: set[int] = set()
+        """The requests that this policy has seen, and whose outcomes it has not."""
+
+
+def _sum_times_s(cost_model: CostModel) -> list[float]:
+    """For each tier, the computing time of all decisions; 1 for a tier that none of them uses."""
+    return [sum(getattr(cost_model, f"{tier}_s")) or 1.0 for tier in TIERS]
+
+
+class ChooserProcess:
+    """A Chooser in a child process, which has one question at a time.  The process ends with this object, or with this process."""
+
+    _is_busy: bool
+    """Whether the child has yet to answer the message of `_asked_at_s`."""
+    _asked_at_s: float
+
+    def __init__(self, target: str, decisions: CostModel, catalogue: CostModel, budget_s: float) -> None:
+        """Wait until the chooser is ready.  `budget_s`: the longest wait for a decision.  Raises InvalidInput if it does not start."""
+        self._arguments = (target, decisions, catalogue)
+        self._budget_s = budget_s
+        self.outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
+        """The policy gets them before its next decision."""
+        self._start()
+        try:
+            self._receive(PATIENCE_S)
+        except (NoDecision, OSError, EOFError) as exc:
+            self._stop()
+            raise InvalidInput(f"{REFUSAL} {target} does not start: {str(exc) or 'its process has ended'}") from exc
+
+    def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
+        """Decide one request.  Raises TimeoutError if the chooser is late or still busy, InvalidDecision, and NoDecision."""
+        try:
+            self._ask(observation, speeds)
+            return msgspec.convert(self._receive(self._budget_s), Decision)
+        except (EOFError, ConnectionError):
+            if time.monotonic() - self._asked_at_s > RESTART_S:
+                self._stop()
+                self._start()
+            raise NoDecision("its process has ended, and starts again") from None
+
+    def follow(self, speeds: dict[Tier, TierSpeed]) -> None:
+        """Pass on the speeds of the tiers, and do not wait.  Raises if the chooser is busy or has ended."""
+        self._ask(None, speeds)
+
+    def _ask(self, observation: Observation | None, speeds: dict[Tier, TierSpeed]) -> None:
+        if self._is_busy:
+            waited_s = time.monotonic() - self._asked_at_s
+            if waited_s > PATIENCE_S and not self._connection.poll():
+                self._stop()
+            self._receive(max(0.0, self._budget_s - waited_s))  # nobody needs this answer
+        self._connection.send((self.outcomes, observation, speeds))
+        self.outcomes.clear()
+        self._asked_at_s = time.monotonic()
+        self._is_busy = True
+
+    def _start(self) -> None:
+        self._connection, theirs = Pipe()
+        with theirs:
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", __name__, str(theirs.fileno())],
+                stdin=subprocess.PIPE,
+                stdout=2,
+                pass_fds=[theirs.fileno()],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "OMP_NUM_THREADS": "1"},
+                start_new_session=True,  # after Ctrl-C, the node still finishes its requests
+            )
+        self._stop = weakref.finalize(self, _kill, process)
+        self._asked_at_s = time.monotonic()
+        self._is_busy = True
+        threading.Thread(target=self._connection.send, args=[self._arguments], daemon=True).start()  # it blocks until the child reads
+
+    def _receive(self, limit_s: float) -> object:
+        self._is_busy = not self._connection.poll(limit_s)
+        if self._is_busy:
+            raise TimeoutError(f"it takes longer than topology.decision_budget_s, {self._budget_s:g} s")
+        answer = self._connection.recv()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with process:
+        process.kill()
+
+
+def _serve(connection: Connection) -> None:
+    """The child's loop.  It answers with plain data or with one of two errors, so that the node imports nothing of the chooser."""
+    chooser = None
+    while True:
+        message = connection.recv()
+        answer: object = None
+        try:
+            if chooser is None:
+                chooser = Chooser(*message)
+            else:
+                outcomes, observation, speeds = message
+                chooser.outcomes += outcomes
+                chooser.follow(speeds)
+                if observation is not None:
+                    answer = msgspec.to_builtins(chooser.decide(observation, speeds), enc_hook=lambda number: number.item())
+        except InvalidDecision as exc:
+            answer = InvalidDecision(str(exc))
+        except Exception as exc:  # noqa: BLE001  # the node reports it
+            answer = NoDecision(f"{type(exc).__name__}: {exc}")
+        connection.send(answer)
+        if chooser is None:
+            return
+
+
+def _exit_with_parent() -> None:
+    os.read(0, 1)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    with suppress(EOFError, ConnectionError):  # the node has ended
+        _serve(Connection(int(sys.argv[1])))

@@ -1,0 +1,147 @@
+"""The policies on a device, one for each model.
+
+    a bundle's network            decides in the node's process; during drift the fallback decides in its place
+    a named rule                  decides in the node's process, also during drift
+    a class or agent (choosers)   decides in a process of its own, also during drift
+
+The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Sequence
+from weakref import WeakValueDictionary
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import find_rule
+from drlctl.envs.cost.model import CostModel
+from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
+from drlctl.policy.drift import MAX_DRIFT, DriftWatch
+from drlctl.policy.model_policy import ModelPolicy, open_policy
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.energy.model import ComputePower
+from drlctl.runtime.errors import InvalidBundle, InvalidDecision
+from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
+from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.protocol.policy import OwnDecision
+
+log = logging.getLogger(__name__)
+
+NUM_RECENT, MAX_FAILED = 50, 4
+"""The device reports a policy that has failed for more than MAX_FAILED of its last NUM_RECENT requests."""
+
+
+class RunningPolicy:
+    """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/protocol/policy.py)."""
+
+    def __init__(self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, chooser: Chooser | ChooserProcess | None = None) -> None:
+        """`chooser`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
+        self.digest = policy.digest
+        self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
+        self._network = BundlePolicy(policy.bundle)
+        self._chooser = chooser
+        self._errors: deque[str] = deque(maxlen=NUM_RECENT)
+        """For each of the last requests, why the policy failed; empty if it did not."""
+
+    @property
+    def failure(self) -> str:
+        """The last error, if the policy has lately failed often; else empty."""
+        errors = [error for error in self._errors if error]
+        return errors[-1] if len(errors) > MAX_FAILED else ""
+
+    def decide(self, observation: Observation) -> OwnDecision:
+        """Decide one request.  Raises nothing."""
+        started_s = time.perf_counter()
+        decision = None
+        try:
+            with np.errstate(all="ignore"):  # policies check their results
+                decision, reason = self._choose(observation)
+        except Exception as exc:  # noqa: BLE001  # whatever a policy raises, the request gets the fallback
+            reason = self._count_error(exc)
+        else:
+            self._errors.append("")
+        return OwnDecision(decision, reason, time.perf_counter() - started_s)
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """Watch drift.  A chooser gets new speeds now, so that the next request need not wait for that."""
+        speeds = self.fallback.speeds
+        self.fallback.read(report, at_s)
+        if self._chooser is not None and self.fallback.speeds != speeds:
+            try:
+                self._chooser.follow(self.fallback.speeds)
+            except Exception as exc:  # noqa: BLE001  # the next decision tries it again
+                self._count_error(exc)
+
+    def observe(self, request_id: int, outcome: Outcome) -> None:
+        """Keep an outcome for the chooser, which gets it before its next decision."""
+        if self._chooser is not None:
+            self._chooser.outcomes.append(replace(outcome, request_id=request_id))
+
+    def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
+        watch = self.fallback
+        if self._chooser is not None:
+            return self._chooser.decide(observation, watch.speeds), "policy"
+        if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
+            return watch(observation), "drift"
+        bundle = self._network.bundle
+        if bundle.manifest.cost_model is not watch.cost_model:
+            self._network = BundlePolicy(bundle.fitted(watch.cost_model))
+        return self._network.decide(observation), "policy"
+
+    def _count_error(self, error: Exception) -> Reason:
+        text = f"the policy for {self.fallback.cost_model.model} fails: {error}"[:MAX_ERROR_CHARS]
+        if not any(self._errors):
+            log.warning("%s", text)
+        self._errors.append(text)
+        if isinstance(error, TimeoutError):
+            return "late_decision"
+        return "bad_decision" if isinstance(error, InvalidDecision) else "no_decision"
+
+
+class PolicyLoader:
+    """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/protocol/policy.py)."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._running = WeakValueDictionary[object, RunningPolicy]()
+
+    def load(
+        self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float, measured_power: ComputePower | None = None
+    ) -> RunningPolicy:
+        """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
+        key = (chooser, *files, manifest.version, max_drift)
+        policy = open_policy(chooser, files)
+        if measured_power is not None:
+            policy = policy.change_costs(compute_power=measured_power)
+        running = self._running.get(key) or self._start(policy, manifest, max_drift)
+        self._running[key] = running
+        return running
+
+    def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float) -> RunningPolicy:
+        if policy.cost_model.model != manifest.model:
+            raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
+        policy.bundle.check_built(manifest)
+        catalogue = self._keep_allowed(policy.bundle.manifest.cost_model, manifest)
+        policy = policy._replace(bundle=policy.bundle.fitted(catalogue))
+        if not policy.chooser:
+            return RunningPolicy(policy, max_drift)
+        decisions = self._keep_allowed(policy.cost_model, manifest)
+        if find_rule(policy.chooser):
+            return RunningPolicy(policy, max_drift, Chooser(policy.chooser, decisions, catalogue))
+        target = find_allowed(policy.chooser, self._config.allowed_policies)
+        return RunningPolicy(policy, max_drift, ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s))
+
+    def _keep_allowed(self, cost_model: CostModel, manifest: Manifest) -> CostModel:
+        """A network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
+        allowed = [decision for decision in cost_model.decisions if self._config.allowance.allows(manifest, decision)]
+        if len(allowed) == cost_model.num_decisions:
+            return cost_model
+        log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
+        return cost_model.restrict(allowed)

@@ -1,0 +1,37 @@
+"""The rule that decides on a device when no policy does: the queue price on a cost model."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.policy.drift import DriftWatch
+from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.files import read_json, write_json
+
+NODE_ENTRY = "drlctl.operate.node"
+"""The module that runs a node with such a fallback."""
+
+
+@contextlib.contextmanager
+def cost_model_file(cost_model: CostModel) -> Iterator[Path]:
+    """A temporary file with the cost model, for `launch_nodes`."""
+    with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
+        path = Path(folder) / "cost-model.json"
+        write_json(path, cost_model)
+        yield path
+
+
+def queue_price_fallback(path: Path, model: str) -> DriftWatch:
+    """The queue price on the cost model in a file.
+
+    Raises InvalidProfile for a damaged file, a cost model of another model than `model`, or one in which
+    every decision uses the edge.
+    """
+    cost_model = read_json(path, CostModel, "a cost model", error=InvalidProfile)
+    if cost_model.model != model:
+        raise InvalidProfile(f"{path} is a cost model of {cost_model.model!r}, but the device's first model is {model!r}")
+    return DriftWatch(cost_model)

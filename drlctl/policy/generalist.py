@@ -1,0 +1,135 @@
+"""The generalist as a bundle, for a model on machines that nobody has profiled.
+
+The bundle has the reference times of the model.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
+from drlctl.envs.cost.catalogue import catalogue_for_any_machines
+from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.losses import PICTURE_CODECS, find_techniques
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.transport.codecs import is_for_pictures
+
+log = logging.getLogger(__name__)
+
+SCENARIO = "local"
+"""The scenario that gives deadline, objective and codecs by default."""
+LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "relieves_overload", "link_ranges", "shortest_gap_s")
+"""The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
+
+
+def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
+    """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
+
+    If it names none for pictures, they are those for which a build collects evidence.
+    """
+    codecs = scenario.techniques.picture_codecs
+    if codecs == NO_TECHNIQUES.picture_codecs:
+        codecs = PICTURE_CODECS
+    return reference_profile(
+        model_dir, sorted({*codecs, *scenario.techniques.codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)})
+    )
+
+
+def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
+    """The generalist with a reference profile (runtime/profiling/reference.py), packed.
+
+    Of the scenario, it uses the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
+    No link and no load is drift for it.  `created_at` as in Provenance.
+    """
+    chosen = scenario or load_scenario(SCENARIO)
+    cost_model = general_cost_model(profile, chosen)
+    digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
+    provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
+    return pack_bundle(build_generalist(cost_model, provenance))
+
+
+def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
+    """The cost model of a reference profile, with a catalogue for any machines."""
+    return catalogue_for_any_machines(build_all_decisions(profile, scenario))
+
+
+def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
+    """The generalist for a reference profile, or a chooser with the generalist's catalogue and all allowed decisions."""
+    bundle = generalist_for(profile, scenario)
+    if not chooser:
+        return ModelPolicy(bundle)
+    return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
+
+
+def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
+    """A policy for another scenario, or for the reference profile of another version.  `tell` gets a line if the policy was trained.
+
+    Trained networks stay.  They score each candidate by its predicted costs, so they fit any catalogue.
+    """
+    general = make_general_policy(profile, scenario, policy.chooser)
+    trained = policy.bundle.manifest
+    if not trained.provenance.timesteps:
+        return general
+    tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
+    fresh = general.bundle.manifest
+    learned = {name: getattr(trained.cost_model, name) for name in LEARNED_FIELDS}
+    manifest = replace(trained, cost_model=replace(fresh.cost_model, **learned), catalogue_digest=fresh.catalogue_digest, scores={})
+    return follow_prices(general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)), scenario, tell)
+
+
+def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
+    """A policy with the scenario's weights, powers and factors.  `tell` gets a line if it had others."""
+    own = policy.cost_model
+    priced = policy.change_costs(
+        objective=scenario.objective,
+        compute_power=scenario.topology.compute_power,
+        radio_power=scenario.topology.radio_power,
+        queue_factors=scenario.queue_factors or own.queue_factors,
+        fleet_factors=scenario.fleet_factors or own.fleet_factors,
+    )
+    if priced.cost_model == own:
+        return policy
+    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's description")
+    return priced
+
+
+def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
+    """The cost model of a reference profile, with all decisions that the scenario allows."""
+    built = build_cost_model(profile, within_profile(scenario, profile))
+    every = replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
+    useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
+    for name in scenario.workload.allow_lossy:
+        if not any(name in find_techniques(profile, decision) for decision in useful):
+            log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
+    techniques = scenario.techniques
+    named = set(techniques.codecs)
+    if set(techniques.picture_codecs) not in (set(NO_TECHNIQUES.picture_codecs), set(PICTURE_CODECS)):
+        named.update(techniques.picture_codecs)
+    if unused := named - {decision.codec for decision in useful}:
+        log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)
+    if techniques.early_exit and not any(decision.early_exit for decision in useful):
+        log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits within the allowed losses", profile.model)
+    return every.restrict(useful) if useful else every
+
+
+def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
+    """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
+    full = profile.variants[profile.full_variant]
+    wants_exits = scenario.techniques.early_exit or profile.models
+    techniques = Techniques(
+        codecs=("identity", *itertools.filterfalse(is_for_pictures, full.codecs)),
+        picture_codecs=tuple(filter(is_for_pictures, full.codecs)),
+        early_exit=bool(wants_exits and full.exit_taken),
+    )
+    return replace(scenario.of_model(profile.model), techniques=techniques, job=None)

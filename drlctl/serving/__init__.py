@@ -1,1 +1,0 @@
-"""The controller daemon, and the policies that decide when it does not answer."""

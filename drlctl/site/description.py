@@ -1,0 +1,201 @@
+"""The description of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import tomli_w
+
+from drlctl.envs.scenario import Scenario, changed, decode_scenario, extend_tables
+from drlctl.runtime.config import named_files, setting_tables
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.site.releases import ReleaseFolder
+
+Tables = dict[str, Any]
+
+COPY_NAME = "description.toml"
+"""The file with the description on a trainer's host, which has no releases."""
+BASE: Tables = {"extends": "local"}
+LABORATORY_KEYS = (
+    "workload.*rate_per_s",
+    "workload.calm_s",
+    "workload.burst_s",
+    "workload.num_requests",
+    "workload.inputs*",
+    "background*",
+    "topology.num_*",
+    "topology.stretch",
+    "topology.devices.*.per_cell",
+    "topology.devices.*.edges",
+    "fit.name",
+    "fit.root",
+    "fit.data.num_clients",
+    "fit.data.partition",
+    "fit.data.alpha",
+)
+"""Patterns of the keys that make up requests, machines and data for an experiment.  A site has its real ones."""
+CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
+
+
+def read_description(site: Path) -> str:
+    """The text of the description that the owner has ordered last, unless that release was withdrawn.  Raises InvalidRelease."""
+    folder = ReleaseFolder(site)
+    number = folder.coming()[0] or folder.present()
+    if not number:
+        copy = site / COPY_NAME
+        return copy.read_text(encoding="utf-8") if copy.exists() else ""
+    return folder.read(number).release.description
+
+
+def read_site_scenario(site: Path) -> Scenario:
+    """A site's description; the defaults if it has no release.  Raises InvalidRelease and InvalidConfig."""
+    return parse_description(read_description(site))
+
+
+def read_fit_settings(site: Path) -> list[str]:
+    """The keys of [fit] that the owner has set, as `--set` takes them.  Raises like `read_site_scenario`."""
+    return list_fit_settings(read_description(site))
+
+
+def list_fit_settings(text: str) -> list[str]:
+    """The keys of [fit] in a scenario's text.  They count even with their default values, because `drlctl fit` has other defaults."""
+    return [f"{key}={value}" for key, value in list_values(text).items() if key.startswith("fit.")]
+
+
+def parse_description(text: str) -> Scenario:
+    """The scenario in a description's text.  It opens no file that the text names.  Raises InvalidConfig."""
+    return _decode(_parse_tables(text))
+
+
+def format_description(scenario: Scenario) -> str:
+    """The shortest text from which `parse_description` and `load_scenario` both give this scenario."""
+    return tomli_w.dumps(_shorten(scenario))
+
+
+def apply_settings(text: str, settings: Sequence[str]) -> str:
+    """A description after these changes.  `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
+
+    Raises InvalidConfig if the result is invalid, or if a reset finds nothing to remove.
+    """
+    tables = _parse_tables(text)
+    for setting in settings:
+        if setting.partition("=")[1:] == ("=", ""):
+            _remove_key(tables, setting.removesuffix("=").strip())
+        else:
+            tables = changed(tables, setting_tables(setting))
+    short = _shorten(_decode(tables))
+    if tables.get("fit"):
+        short["fit"] = tables["fit"]
+    return tomli_w.dumps(short)
+
+
+def name_models(text: str, models: Sequence[str]) -> str:
+    """The description with these models."""
+    return apply_settings(text, [f"{key}={json.dumps(value)}" for key, value in (("model", models[0]), ("other_models", models[1:]))])
+
+
+def list_values(text: str) -> dict[str, str]:
+    """Each dotted key of a description -> its value as `--set` takes it.  Raises InvalidConfig."""
+    return dict(_flatten(_parse_tables(text)))
+
+
+def list_changes(before: str, after: str) -> dict[str, str]:
+    """Each key that differs between two descriptions -> a line with both values."""
+    old = list_values(before)
+    new = list_values(after)
+    keys = sorted(key for key in old | new if old.get(key) != new.get(key))
+    return {key: f"{key}: {old.get(key, 'default')} -> {new.get(key, 'default')}" for key in keys}
+
+
+def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
+    """Those of the dotted keys that match one of the patterns, in which * stands for any text."""
+    return [key for key in keys if any(fnmatchcase(key, pattern) for pattern in patterns)]
+
+
+def check_change(before: str, after: str) -> None:
+    """Raise InvalidConfig if a change sets a key that would have no effect on a site, or one that names a file or code."""
+    values = dict(list_values(after).items() - list_values(before).items())
+    scenario = parse_description(after)
+    unused = [f"topology.{name}.*" for name, link in scenario.topology.links.items() if not link.emulated]
+    if keys := [key for key in select_keys(values, unused) if not key.endswith(".emulated")]:
+        raise InvalidConfig(f"{keys[0]} has no effect on a link with emulated = false; remove one of the two")
+    if keys := select_keys(values, LABORATORY_KEYS):
+        raise InvalidConfig(f"a site has its real requests, machines and data, so {', '.join(keys)} would have no effect; leave that out")
+    check_no_files(before, after)
+
+
+def check_no_files(before: str, after: str) -> None:
+    """Raise InvalidConfig if a change names a file or code.  `fit.data.source` may be a name, which each device resolves itself."""
+    scenario = parse_description(after)
+    files = set(named_files(scenario)) - set(named_files(parse_description(before)))
+    if not set(scenario.fit.data.source) & set("/\\:."):
+        files.discard(scenario.fit.data.source)
+    if named := [*files, *select_keys(list_changes(before, after), CODE_AND_FOLDER_KEYS)]:
+        raise InvalidConfig(
+            f"a site's description names no files and no code, got {named[0]}; each machine allows its own with `drlctl join`"
+        )
+
+
+def _parse_tables(text: str) -> Tables:
+    try:
+        return BASE | tomllib.loads(text)
+    except (ValueError, RecursionError) as exc:
+        raise InvalidConfig(f"the site's description is not valid TOML: {exc}") from exc
+
+
+def _decode(tables: Tables) -> Scenario:
+    origin = "the site's description"
+    return decode_scenario(extend_tables(tables, origin), origin)
+
+
+def _shorten(scenario: Scenario) -> Tables:
+    tables = _omit_defaults(scenario, extend_tables(BASE, "local"))
+    topology = tables.get("topology", {})
+    for key, implied in (("radio", "radio_power"), ("devices", "num_devices"), ("edges", "num_edges")):
+        if key in topology:
+            topology.pop(implied, None)
+    return BASE | {key: value for key, value in tables.items() if value != {} or key == "job"}
+
+
+def _omit_defaults(value: Any, base: Tables) -> Any:
+    """A configuration as plain data, without the keys that a file may leave out if it extends the tables `base`."""
+    if isinstance(value, dict):
+        return {name: _omit_defaults(each, {}) for name, each in value.items()}
+    if isinstance(value, tuple):
+        return [_omit_defaults(each, {}) for each in value]
+    if not isinstance(value, msgspec.Struct):
+        return value
+    tables: Tables = {}
+    config = value.__struct_config__
+    if config.tag_field:
+        tables[config.tag_field] = config.tag
+    for field in msgspec.structs.fields(value):
+        given = getattr(value, field.name)
+        if given not in ({}, base.get(field.name, field.default)):
+            tables[field.name] = _omit_defaults(given, base.get(field.name, {}))
+    return tables
+
+
+def _flatten(tables: Tables, prefix: str = "") -> Iterator[tuple[str, str]]:
+    for name, value in tables.items():
+        if isinstance(value, dict) and value:
+            yield from _flatten(value, f"{prefix}{name}.")
+        else:
+            yield prefix + name, json.dumps(value, ensure_ascii=False)
+
+
+def _remove_key(tables: Any, key: str) -> None:
+    """Remove a dotted key, and each table that has no other key."""
+    name, _, rest = key.partition(".")
+    if not isinstance(tables, dict) or name not in tables:
+        raise InvalidConfig(f"the description has no {key!r} to reset; `drlctl release --describe` prints its keys")
+    if rest:
+        _remove_key(tables[name], rest)
+    if not rest or not tables[name]:
+        del tables[name]

@@ -1,0 +1,71 @@
+"""The one way in which clients and `drlctl status` find the nodes of this host."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from drlctl.runtime.errors import InvalidConfig, PeerLost
+from drlctl.runtime.files import machine_dir
+from drlctl.runtime.keys.identity import with_key
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.transport.sockets import from_this_host
+from drlctl.site.folder import NODE_NAME, is_occupied, is_served, site_dir
+from drlctl.site.machine import Machine, read_machine
+from drlctl.site.members import has_members, read_members
+
+NOTHING_RUNS = "no system is running on this host; start one, or give the --address of a device"
+
+
+def list_machines() -> dict[Path, Machine]:
+    """Folder -> machine, for the nodes in the site's folder, and then for the one that `drlctl join` runs.  Raises InvalidConfig."""
+    folders = [*sorted(site_dir().glob(f"{NODE_NAME}*")), machine_dir()]
+    return {folder: machine for folder in folders if (machine := read_machine(folder)) is not None}
+
+
+def find_device() -> str:
+    """The address of the first device that runs on this host.  Raises PeerLost if no node runs, and InvalidConfig if only servers do."""
+    machines = list_machines()
+    devices = [folder for folder, machine in machines.items() if machine.membership.tier == "device"]
+    for folder in filter(is_occupied, devices):
+        return format_node_address(folder, machines[folder])
+    if not devices and any(map(is_occupied, machines)):
+        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
+    raise PeerLost(NOTHING_RUNS)
+
+
+def find_processes() -> tuple[dict[str, str], str]:
+    """Name -> address of a site's controller and of its nodes on this host, also of stopped ones; and the folder of the keys for them.
+
+    Raises PeerLost if this host belongs to no site, and InvalidConfig.
+    """
+    site = site_dir()
+    machines = list_machines()
+    joined = machines.get(machine_dir())
+    if has_members(site) and (is_served(site) or joined is None or joined.controller_key == _read_key(site)):
+        members = read_members(site)
+        keys = site / "keys"
+        controller = from_this_host(with_key(members.listen, _read_key(site)))
+        folders = [folder for folder in machines if members.machine(_read_key(folder))]
+    elif joined is not None:
+        keys = machine_dir() / "keys"
+        controller = joined.controller
+        folders = [machine_dir()]
+    else:
+        raise PeerLost(NOTHING_RUNS)
+    nodes = {
+        machines[folder].membership.name: format_node_address(folder, machines[folder])
+        for folder in folders
+        if not machines[folder].is_person
+    }
+    return nodes | {"controller": controller}, str(keys)
+
+
+def format_node_address(folder: Path, machine: Machine) -> str:
+    """The address at which this host reaches the node of a machine."""
+    if machine.needs_keys:
+        return from_this_host(with_key(machine.listen, _read_key(folder)))
+    return machine.listen
+
+
+def _read_key(folder: Path) -> str:
+    return Keyring(folder / "keys").own.public

@@ -1,0 +1,265 @@
+"""A machine of a site: its folder, and how it joins.
+
+keys/           its own key, and the keys that the controller has told it
+machine.json    its controller, its options, and its last membership
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+import shutil
+import socket
+import time
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
+from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, write_allowed
+from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
+from drlctl.runtime.messages.site import Host, MachineName
+from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, is_local, tcp_address
+from drlctl.site.members import HOW_TO_INVITE
+from drlctl.site.tokens import Token, to_sign
+
+MACHINE_NAME = "machine.json"
+SERVER_PORT = 7000
+DEVICE_LISTEN = "tcp://127.0.0.1:7001"
+ANSWER_S = 20.0
+"""Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
+GLANCE_S = 4.0
+"""The same for a machine that has joined before, and can start without the controller.  Also the shortest wait for the other
+addresses if one has refused the machine."""
+MAX_REFUSALS = 2
+"""A controller refuses a key that it does not know by closing the connection.  Once, that may have another cause."""
+
+
+class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `drlctl join` that hold until others are given.  None: the default of the tier."""
+
+    listen: str | None = None
+    http: str | None = None
+    address: str | None = None
+    providers: tuple[str, ...] | None = None
+    data: dict[str, str] | None = None
+    networks: tuple[str, ...] | None = None
+    train_on: str | None = None
+    """These three are as in TrainingAccess."""
+    allowed_policies: tuple[str, ...] | None = None
+    """As in NodeConfig."""
+    code_dir: str | None = None
+    """The folder in which the operator has allowed code.  A service imports it from there too."""
+    servers: tuple[str, ...] | None = None
+    """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its home edge first."""
+    live_page: str | None = None
+    """Set by `drlctl up`: the address of the controller's live page, which this device shows in place of its own."""
+
+    def changed(self, given: NodeOptions) -> NodeOptions:
+        """These options, with those that are given."""
+        return replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
+
+
+class Machine(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of MACHINE_NAME."""
+
+    controller_key: str
+    controller_host: str
+    controller_port: int
+    membership: Membership
+    options: NodeOptions = NodeOptions()
+
+    @property
+    def controller(self) -> str:
+        """The address of the controller."""
+        return tcp_address(self.controller_host, self.controller_port, self.controller_key)
+
+    @property
+    def is_person(self) -> bool:
+        """Whether it has joined as a client or a trainer, and so runs no node."""
+        return self.membership.tier not in TIERS
+
+    @property
+    def listen(self) -> str:
+        """The address on which its node listens."""
+        if self.membership.tier == "device":
+            return self.options.listen or DEVICE_LISTEN
+        return self.options.listen or everywhere(SERVER_PORT)
+
+    @property
+    def needs_keys(self) -> bool:
+        """Whether connections to its node need keys.  Only a device that other hosts cannot reach takes them without."""
+        return self.membership.tier != "device" or not is_local(self.listen)
+
+    def addresses(self, server: ServerPlace) -> tuple[str, ...]:
+        """The addresses of a server above, the most likely first."""
+        return tuple(tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
+
+
+def everywhere(port: int) -> str:
+    """The address for this port on all interfaces, with IPv6 if other machines need that."""
+    has_ipv6 = has_only_ipv6() or any(":" in host for host in hosts_for_others())
+    return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
+
+
+def read_machine(folder: Path) -> Machine | None:
+    """None if the machine has not joined.  Raises InvalidConfig."""
+    path = folder / MACHINE_NAME
+    if not path.exists():
+        return None
+    return read_json(path, Machine, "a machine of a site", error=InvalidConfig, fix=f"remove {folder}, and join with a new token")
+
+
+def save_machine(folder: Path, machine: Machine) -> None:
+    """Write its keyring, which a running node follows, and then its file.  Raises OSError."""
+    above = {server.key: machine.addresses(server) for server in machine.membership.above}
+    write_allowed(folder / "keys", [replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed])
+    if machine != read_machine(folder):
+        write_json(folder / MACHINE_NAME, machine)
+
+
+def machine_name(given: str = "") -> str:
+    """The given name, or else that of this host with the characters that a site allows.  Raises InvalidConfig."""
+    name = given or re.sub(r"[^0-9A-Za-z_-]", "", socket.gethostname().partition(".")[0]).lstrip("_-")[:63] or "machine"
+    try:
+        msgspec.convert(name, MachineName)
+    except ValueError as exc:
+        raise InvalidConfig(f"a machine's name has up to 63 letters, digits, dots and dashes; got {given!r}") from exc
+    return name
+
+
+def check_host(host: str) -> None:
+    """Raise InvalidConfig unless the text is the name or the IP address of a host."""
+    try:
+        msgspec.convert(host, Host)
+        if ":" in host:
+            ipaddress.IPv6Address(host)
+    except ValueError as exc:
+        raise InvalidConfig(f"expected the name or the IP address of a host, without a port; got {host!r}") from exc
+
+
+def own_key(folder: Path) -> OwnKey:
+    """The machine's key, which is made if it has none."""
+    if not has_key(folder / "keys"):
+        make_keys(folder / "keys")
+    return Keyring(folder / "keys").own
+
+
+def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
+    """Join the token's site with a new key, unless the machine is a member.  `host`: of the controller, in place of the token's.
+
+    Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
+    """
+    with locked(folder / ".joining.lock"):
+        return _join_unless_member(folder, token, name, host)
+
+
+def ask_membership(folder: Path, machine: Machine) -> Membership:
+    """The membership as the controller tells it now.  Raises NotAllowed for a member that was removed, and PeerLost."""
+    query = MembershipQuery(request_id=0)
+    return _ask(own_key(folder), machine.controller_key, [machine.controller_host], machine.controller_port, query, ANSWER_S)[1]
+
+
+def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
+    hosts = [host] if host else token.hosts
+    known = read_machine(folder)
+    if known is None:
+        return _join(folder, token, name, hosts, ANSWER_S)
+    if known.controller_key != token.controller.hex():
+        raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
+    try:
+        _ask(own_key(folder), known.controller_key, [host or known.controller_host], known.controller_port, MembershipQuery(request_id=0))
+    except NotAllowed:
+        return _join(folder, token, name, hosts, ANSWER_S)
+    except PeerLost:  # the controller is away, or was restored from a copy without this machine
+        with contextlib.suppress(NotAllowed, PeerLost):
+            return _join(folder, token, name, hosts, GLANCE_S)
+    if token.tier != known.membership.tier:
+        raise InvalidConfig(
+            f"{folder} has joined as {known.membership.tier}, and the token is for a new {token.tier}:"
+            f" run `drlctl remove {known.membership.name}` on the controller's host first, or give another --folder"
+        )
+    return known
+
+
+def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: float) -> Machine:
+    """The new key is on the disk before the controller hears of it, so that an interrupted attempt can be repeated with the same token."""
+    attempt = folder / "joining"
+    own = own_key(attempt)
+    query = JoinQuery(request_id=0, name=name, key=own.public, proof=own.sign(to_sign(token.key.public)))
+    host, membership = _ask(token.key, token.controller.hex(), hosts, token.port, query, limit_s)
+    for file in ("http.token", "own.key"):
+        write_atomically(folder / "keys" / file, (attempt / "keys" / file).read_bytes())
+    machine = Machine(controller_key=token.controller.hex(), controller_host=host, controller_port=token.port, membership=membership)
+    save_machine(folder, machine)
+    shutil.rmtree(attempt)
+    return machine
+
+
+def _ask(
+    own: OwnKey, controller_key: str, hosts: Sequence[str], port: int, query: JoinQuery | MembershipQuery, limit_s: float = GLANCE_S
+) -> tuple[str, Membership]:
+    """The first of the hosts at which the controller answers, and its answer.  Raises NotAllowed and PeerLost."""
+    began_at_s = time.monotonic()
+    reached = ""
+    with Context() as context, contextlib.ExitStack() as stack:
+        dealers = {
+            host: stack.enter_context(contextlib.closing(context.dealer(tcp_address(host, port, controller_key), is_watched=True, own=own)))
+            for host in hosts
+        }
+        poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
+        while (rest_s := began_at_s + (GLANCE_S if _is_refused(dealers.values()) else limit_s) - time.monotonic()) > 0:
+            poller.wait(rest_s)
+            for host, dealer in dealers.items():
+                if (membership := exchange(dealer, query)) is not None:
+                    return host, membership
+                if dealer.num_refusals or _is_connected(dealer):
+                    reached = host
+    if reached:  # a controller tells a stranger nothing
+        raise PeerLost(
+            f"port {port} of {reached} is open, but no controller there knows this token. It expired long ago, or is of another site;"
+            f" {HOW_TO_INVITE}"
+        )
+    raise PeerLost(
+        f"the controller was not reached within {limit_s:g} s at port {port} of {', '.join(hosts)}: is `drlctl init` running there, and is"
+        " the port open? If it has another address from here, give --controller HOST"
+    )
+
+
+def _is_refused(dealers: Collection[Dealer]) -> bool:
+    """Whether an address has refused the key, and no other one is still in its handshake."""
+    others = [dealer for dealer in dealers if dealer.num_refusals < MAX_REFUSALS]
+    return len(others) < len(dealers) and not any(map(_is_connected, others))
+
+
+def _is_connected(dealer: Dealer) -> bool:
+    return dealer.monitor is not None and dealer.monitor.fd >= 0
+
+
+def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery, on_call: Callable[..., None] | None = None) -> Membership | None:
+    """Send the question if the connection is new, and return the newest membership that has arrived.  It does not wait.
+
+    `on_call` gets each DeviceCall and its tensors.  Raises NotAllowed with the controller's reason, and MalformedMessage.
+    """
+    while dealer.monitor is not None and dealer.monitor.wait(0.0):
+        if dealer.next_change() == "opened":
+            dealer.send(to_frames(query))
+    newest = None
+    while (frames := dealer.recv()) is not None:
+        answer, tensors = from_frames(frames)
+        if isinstance(answer, DeviceCall) and on_call is not None:
+            on_call(answer, tensors)
+            continue
+        if isinstance(answer, Refused):
+            raise NotAllowed(answer.message)
+        if not isinstance(answer, Membership):
+            raise MalformedMessage(f"expected a Membership from the controller, got {type(answer).__name__}")
+        newest = answer
+    return newest

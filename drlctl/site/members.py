@@ -1,0 +1,219 @@
+"""The members and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, unknown_name
+from drlctl.runtime.files import locked, read_json, write_json
+from drlctl.runtime.keys.identity import curve_key, is_signed
+from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
+from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
+from drlctl.runtime.messages.site import Member, MemberKind
+from drlctl.site.tokens import to_sign
+
+MEMBERS_NAME = "members.json"
+REMEMBERED_S = 7 * 86400.0
+"""Time after its expiry in which the holder of a token still hears why it does not work."""
+CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
+"""Of the controller's key on every machine."""
+ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
+    ("device", "edge"): ("edge",),
+    ("edge", "device"): ("peer",),
+    ("edge", "edge"): ("edge",),
+    ("cloud", "edge"): ("peer",),
+}
+"""(Tier of a machine, tier of another) -> the roles of the other one there."""
+ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
+ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {"client": ("client",), "trainer": ("client", "trainer")}
+"""Kind of a person -> the roles of its key on every machine."""
+HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
+
+
+class Invitation(msgspec.Struct, kw_only=True):
+    """The controller's record of a token.  It has no secret."""
+
+    key: str
+    tier: MemberKind
+    expires_at_s: float
+    max_uses: int = 1
+    used_by: list[str] = []
+    is_revoked: bool = False
+
+    @property
+    def id(self) -> str:
+        """The name by which operators know it."""
+        return token_id(self.key)
+
+    def explain_refusal(self, now_s: float) -> str:
+        """Why no further machine can join with it, as the rest of a sentence; empty if one can."""
+        if self.is_revoked:
+            return "was revoked"
+        if len(self.used_by) >= self.max_uses:
+            return f"was used by {', '.join(self.used_by[:3])}" + (" and others" if len(self.used_by) > 3 else "")
+        return f"expired at {time_text(self.expires_at_s)}" if now_s >= self.expires_at_s else ""
+
+
+class Members(msgspec.Struct, kw_only=True):
+    """The content of MEMBERS_NAME."""
+
+    listen: str
+    """Address of the controller."""
+    http: str
+    """HOST:PORT of its pages."""
+    hosts: tuple[str, ...] = ()
+    """Names of its host for tokens; empty: the addresses of that host."""
+    has_open_pages: bool = False
+    """Whether the pages have neither HTTPS nor a password, as in `drlctl up`.  Only this host may then reach them."""
+    machines: list[Member] = []
+    people: list[Member] = []
+    invitations: list[Invitation] = []
+    removed: list[str] = []
+    """Keys that never join again."""
+
+    @property
+    def everybody(self) -> list[Member]:
+        """Machines and people."""
+        return [*self.machines, *self.people]
+
+    def machine(self, key: str) -> Member | None:
+        """The machine or person with this key."""
+        return next((member for member in self.everybody if member.key == key), None)
+
+    def admit(self, token_key: str, query: JoinQuery, controller_key: str, now_s: float) -> Member:
+        """Add the machine that has connected with a token's key.  Raises NotAllowed and InvalidConfig."""
+        invitation = next((one for one in self.invitations if one.key == token_key), None)
+        if invitation is None:
+            raise NotAllowed(f"the controller does not know this token; {HOW_TO_INVITE}")
+        curve = curve_key(query.key)
+        if not is_signed(to_sign(token_key), query.proof, query.key):
+            raise NotAllowed("the machine has not proved that the key is its own")
+        if (known := self.machine(query.key)) is not None and known.token == invitation.id:
+            return known
+        if refusal := invitation.explain_refusal(now_s):
+            raise NotAllowed(f"the token {invitation.id} {refusal}; {HOW_TO_INVITE}")
+        if curve in {curve_key(key) for key in (*self.keys, controller_key)}:
+            raise NotAllowed("the controller knows this key already, and a machine needs a new one")
+        machine = self.add(query.name, query.key, invitation.tier)
+        machine.token = invitation.id
+        invitation.used_by.append(machine.name)
+        return machine
+
+    def add(self, name: str, key: str, tier: MemberKind) -> Member:
+        """Add a machine or a person.  Its name gets a number if it is in use."""
+        taken = {"controller", *(member.name for member in self.everybody)}
+        names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+        member = Member(name=next(free for free in names if free not in taken), key=key, tier=tier)
+        self._get_list(tier).append(member)
+        return member
+
+    def _get_list(self, tier: MemberKind) -> list[Member]:
+        return self.machines if tier in TIERS else self.people
+
+    def remove(self, name: str) -> Member:
+        """Remove a machine or a person, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""
+        machine = next((machine for machine in self.everybody if machine.name == name), None)
+        if machine is None:
+            raise InvalidInput(unknown_name("machine", name, [member.name for member in self.everybody]))
+        self._get_list(machine.tier).remove(machine)
+        self.removed.append(machine.key)
+        for invitation in self.invitations:
+            invitation.is_revoked |= invitation.id == machine.token
+        return machine
+
+    def revoke(self, name: str) -> Invitation:
+        """Let no further machine join with a token.  Raises InvalidInput."""
+        invitation = next((one for one in self.invitations if one.id == name), None)
+        if invitation is None:
+            raise InvalidInput(unknown_name("token", name[:20], [one.id for one in self.invitations]))
+        invitation.is_revoked = True
+        return invitation
+
+    def invite(self, invitation: Invitation, now_s: float) -> None:
+        """Add a token, and forget those that expired long ago.  Those of people stay, so that the owner sees who has a key."""
+        of_people = {person.token for person in self.people}
+        kept = [one for one in self.invitations if now_s < one.expires_at_s + REMEMBERED_S or one.id in of_people]
+        self.invitations = [*kept, invitation]
+
+    # ------------------------------------------------------------ keyrings
+
+    @property
+    def keys(self) -> set[str]:
+        """The keys of tokens and machines, also of removed ones."""
+        return {*self.removed, *(member.key for member in self.everybody), *(one.key for one in self.invitations)}
+
+    def _list_keys_of_people(self) -> list[Holder]:
+        return [Holder(name=person.name, key=person.key, roles=ROLES_OF_PEOPLE[person.tier]) for person in self.people]
+
+    def keyring(self) -> list[Holder]:
+        """The controller's keyring.  A removed machine may still connect, to hear that it was removed."""
+        return [
+            *self._list_keys_of_people(),
+            *(Holder(name=machine.name, key=machine.key, roles=("peer",)) for machine in self.machines),
+            *(Holder(name=f"token {one.id}", key=one.key, roles=("invited",)) for one in self.invitations),
+            *(Holder(name=f"removed machine {key[:8]}", key=key, roles=("invited",)) for key in self.removed),
+        ]
+
+    def membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
+        """What a machine may know of the site."""
+        if machine.tier not in TIERS:
+            return Membership(name=machine.name, tier=machine.tier)
+        roles_of_peers = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if has_direct_route else {})
+        peers = [
+            Holder(name=other.name, key=other.key, roles=roles)
+            for other in self.machines
+            if other is not machine and (roles := roles_of_peers.get((machine.tier, other.tier)))
+        ]
+        tiers_above = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
+        above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
+        controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
+        return Membership(
+            name=machine.name, tier=machine.tier, allowed=(controller, *self._list_keys_of_people(), *peers), above=tuple(above)
+        )
+
+
+def seen_from(place: Place, source: str) -> Place:
+    """The place with the host from which the server's connection came, which is its public one behind NAT."""
+    return replace(place, hosts=tuple(dict.fromkeys((source, *place.hosts[:3]))))
+
+
+def token_id(key: str) -> str:
+    """The id of the token with this public key."""
+    return key[:8]
+
+
+def time_text(at_s: float) -> str:
+    """The minute in UTC."""
+    return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+def has_members(folder: Path) -> bool:
+    """Whether `drlctl init` has made this folder."""
+    return (folder / MEMBERS_NAME).exists()
+
+
+def read_members(folder: Path) -> Members:
+    """The members of a site.  Raises InvalidConfig."""
+    if not has_members(folder):
+        raise InvalidConfig(f"{folder} has no site: run this on the controller's host, as the user who ran `drlctl init`")
+    return read_json(folder / MEMBERS_NAME, Members, "the members of a site", error=InvalidConfig, fix="restore it from a backup")
+
+
+@contextlib.contextmanager
+def changing_members(folder: Path) -> Iterator[Members]:
+    """The members under a lock.  Unless the block fails, changes are saved, and the keyring follows.  Raises InvalidConfig and OSError."""
+    read_members(folder)  # a folder without a site gets no lock file
+    with locked(folder / ".members.lock"):
+        members = read_members(folder)
+        before = msgspec.json.encode(members)
+        yield members
+        if msgspec.json.encode(members) != before:
+            write_json(folder / MEMBERS_NAME, members)
+        write_allowed(folder / "keys", members.keyring())

@@ -1,0 +1,262 @@
+"""The releases in a site's folder, what the operator has ordered, and how far the controller is with that.
+
+releases/NUMBER.json     a signed release
+releases/order.json      the operator's last order; commands write it
+releases/rollout.json    the release in use, the candidate and its trial; the controller writes it
+files/SHA256             the files of the releases
+models/SHA256            a copy of each released model's folder, by the hash of its manifest; nodes cannot fetch its examples
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest, read_stored
+from drlctl.runtime.artifacts.release import (
+    Release,
+    ReleasedModel,
+    ReleasedPolicy,
+    StoredRelease,
+    is_signed_by,
+    read_release,
+    write_release,
+)
+from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
+from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, unknown_name
+from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.keys.keyring import Keyring, has_key
+from drlctl.runtime.messages import RolloutView
+from drlctl.site.folder import RELEASES_NAME
+
+NUM_KEPT = 5
+"""The files of so many of the newest releases stay, and of so many that were in use."""
+
+RolloutMode = Literal["trial", "direct", "back"]
+"""How a release comes into use: after a trial, as soon as the nodes hold it, or as a rollback."""
+
+
+class Order(msgspec.Struct, frozen=True, kw_only=True):
+    """The operator wants a release in use.  If it is in use, a candidate is withdrawn."""
+
+    id: int
+    """Counts the orders."""
+    number: int
+    mode: RolloutMode
+
+
+class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
+    """All that a controller needs to go on after a restart."""
+
+    order_id: int = 0
+    """Of the last order that it has taken up."""
+    earlier: tuple[int, ...] = ()
+    """The releases to which rollbacks lead, the next one last."""
+    mode: RolloutMode = "direct"
+    """That of the candidate."""
+    trial: msgspec.Raw = msgspec.Raw(b"null")
+    """The candidate's TrialState."""
+    view: RolloutView = RolloutView()
+
+
+class ReleaseFolder:
+    """The releases below `folder`.  Several processes may use it at once."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / RELEASES_NAME
+        self._files = folder / "files"
+        self._models = folder / "models"
+        self.store = ArtifactStore(self._files, sys.maxsize)
+
+    # ------------------------------------------------------------ reading
+
+    def numbers(self) -> list[int]:
+        """Of all releases, the newest last."""
+        return sorted(int(path.stem) for path in self.path.glob("*.json") if path.stem.isascii() and path.stem.isdigit())
+
+    def read(self, number: int, signers: frozenset[str] | None = None) -> StoredRelease:
+        """A release.  `signers`: public keys, one of which must have signed it; None: that does not matter.  Raises InvalidRelease."""
+        path = self.path / f"{number}.json"
+        try:
+            data = path.read_bytes()
+            release = read_release(data)
+        except (OSError, InvalidRelease) as exc:
+            raise InvalidRelease(f"cannot read release {number} from {path}: {exc}") from exc
+        if release.number != number or (signers is not None and not is_signed_by(data, signers)):
+            raise InvalidRelease(f"{path} was changed, or no trusted key has signed it; make it again with `drlctl release`")
+        return StoredRelease(release, _file_of("release", data))
+
+    def readable(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
+        """Those of these releases that are intact."""
+        for number in numbers:
+            with suppress(InvalidRelease):  # whoever needs a damaged one gets the error
+                yield self.read(number)
+
+    def policy(self, release: Release, model: str) -> ModelPolicy:
+        """The policy of one of a release's models.  Raises InvalidRelease and InvalidBundle."""
+        if model not in release.policies:
+            raise InvalidRelease(unknown_name("model of the site", model, list(release.policies)))
+        released = release.policies[model]
+        return open_policy(released.chooser, [self._content(file) for file in released.files])
+
+    def bundle(self, release: Release, model: str) -> Bundle:
+        """The bundle of that policy.  Raises InvalidRelease and InvalidBundle."""
+        return self.policy(release, model).bundle
+
+    def manifest(self, model: ReleasedModel) -> Manifest:
+        """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
+        return parse_manifest(self._content(model.manifest), f"the manifest of {model.model!r} in {self._files}")
+
+    def model_dir(self, model: ReleasedModel) -> Path:
+        """The site's own copy of a released model's folder, with its examples."""
+        return self._models / model.manifest.sha256
+
+    def check_files(self, stored: StoredRelease) -> None:
+        """Raise InvalidRelease unless nodes can fetch all files of the release."""
+        self._content(stored.file)
+        for model in stored.release.models:
+            for file in stored_files(self.manifest(model)):
+                self._content(file)
+
+    def _content(self, file: StoredFile) -> bytes:
+        data = self.store.read(file.sha256) if file.num_bytes else b""
+        if data is None:
+            raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; `drlctl release` copies it again")
+        return data
+
+    def last_order(self) -> Order | None:
+        """None if there was none.  Raises InvalidRelease."""
+        path = self.path / "order.json"
+        return read_json(path, Order, "an order", error=InvalidRelease, fix="remove the file") if path.exists() else None
+
+    def state(self) -> RolloutState:
+        """As the controller has last saved it.  Raises InvalidRelease."""
+        path = self.state_path
+        fix = "if you remove the file, the controller starts with the release that was ordered last"
+        return read_json(path, RolloutState, "a rollout", error=InvalidRelease, fix=fix) if path.exists() else RolloutState()
+
+    @property
+    def state_path(self) -> Path:
+        """The file of the state."""
+        return self.path / "rollout.json"
+
+    def present(self) -> int:
+        """The number of the release in use, or of the one with which the controller will start; 0 for none."""
+        order = self.last_order()
+        return self.state().view.present or (order.number if order is not None else 0)
+
+    def coming(self) -> tuple[int, RolloutMode]:
+        """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
+        state = self.state()
+        order = self.last_order()
+        return (order.number, order.mode) if order is not None and order.id > state.order_id else (state.view.candidate, state.mode)
+
+    # ------------------------------------------------------------ writing
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Let no other process add or remove releases during the block.  Raises NotStored in place of OSError."""
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+            with locked(self.path / ".lock"):
+                yield
+        except OSError as exc:
+            raise NotStored(f"cannot write to {self.path.parent}: {exc.strerror}") from exc
+
+    def add_model(self, model_dir: Path) -> ReleasedModel:
+        """Copy the files of a built model, within `writing`.  Raises UnknownModel and NotStored."""
+        manifest = load_manifest(model_dir)
+        for file in stored_files(manifest):
+            if self.store.read(file.sha256) is None:
+                self.store.keep(file.sha256, read_stored(model_dir, file))
+        file = self._keep(MANIFEST_NAME, (model_dir / MANIFEST_NAME).read_bytes())
+        released = ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
+        copy = self.model_dir(released)
+        if copy.resolve() != model_dir.resolve():
+            shutil.copytree(model_dir, copy, copy_function=shutil.copyfile, dirs_exist_ok=True)
+        return released
+
+    def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
+        """Copy the files of a policy, within `writing`.  Raises NotStored."""
+        digest, files = pack_policy(policy)
+        return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
+
+    def add(self, draft: Release, key: OwnKey) -> StoredRelease:
+        """Write a release under the next number, within `writing`.  It is signed with `key`.  Raises NotStored."""
+        release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
+        data = write_release(release, key)
+        stored = StoredRelease(release, self._keep("release", data))
+        write_atomically(self.path / f"{release.number}.json", data)
+        with suppress(InvalidRelease):  # nothing is removed while it is unknown what is needed
+            self._remove_old()
+        return stored
+
+    def order(self, number: int, mode: RolloutMode) -> Order:
+        """Tell the controller to bring a release into use, within `writing`."""
+        last = self.last_order()
+        order = Order(id=max(last.id if last is not None else 0, self.state().order_id) + 1, number=number, mode=mode)
+        write_json(self.path / "order.json", order)
+        return order
+
+    def save(self, state: RolloutState) -> None:
+        """Write the controller's state.  Raises OSError."""
+        write_json(self.state_path, state)
+
+    def _keep(self, name: str, data: bytes) -> StoredFile:
+        file = _file_of(name, data)
+        if data and self.store.read(file.sha256) is None:
+            self.store.keep(file.sha256, data)
+        return file
+
+    def _remove_old(self) -> None:
+        state = self.state()
+        order = self.last_order()
+        numbers = self.numbers()
+        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, order.number if order else 0}
+        needed: set[str] = set()
+        for release, file in self.readable(sorted(kept)):
+            models = [one for model in release.models for one in (model.manifest, *stored_files(self.manifest(model)))]
+            needed.update(one.sha256 for one in (file, *release.policy_files, *models))
+        for number in set(numbers) - kept:
+            (self.path / f"{number}.json").unlink()
+        for path in self._files.glob("[0-9a-f]" * 64):
+            if path.name not in needed:
+                path.unlink()
+                shutil.rmtree(self._models / path.name, ignore_errors=True)
+
+
+def site_key(site: Path) -> OwnKey:
+    """The key that signs a site's releases.  Raises InvalidConfig if the folder is no site."""
+    if not has_key(site / "keys"):
+        raise InvalidConfig(f"{site} is no site: run this on the controller's host, and name the folder with --site if it is another one")
+    return Keyring(site / "keys").own
+
+
+def order_rollback(site: Path) -> tuple[Release, Order]:
+    """Order the way back: to the release in use if another is on its way, else to the one before.  Raises InvalidRelease, NotStored."""
+    folder = ReleaseFolder(site)
+    site_key(site)
+    with folder.writing():
+        state = folder.state()
+        coming, mode = folder.coming()
+        if coming and state.view.present:
+            number = coming if mode == "back" else state.view.present
+        elif state.earlier:
+            number = state.earlier[-1]
+        else:
+            raise InvalidRelease(f"no release is left that was in use before release {folder.present()}")
+        return folder.read(number).release, folder.order(number, "back")
+
+
+def _file_of(name: str, data: bytes) -> StoredFile:
+    return StoredFile(path=name, sha256=hashlib.sha256(data).hexdigest(), num_bytes=len(data))

@@ -1,1 +1,0 @@
-"""A running system of device, edge and cloud nodes: start, publish, monitor and use it."""

@@ -1,1 +1,0 @@
-"""The work behind `drlctl init`, `join` and `token`."""

@@ -1,0 +1,140 @@
+"""Tests of a controller with many devices: it follows all, shows the worst, and says when it is at a limit."""
+
+from __future__ import annotations
+
+import io
+import time
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks import many_devices
+from drlctl.controller import roster
+from drlctl.controller.history import FairLog
+from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.page.snapshot import SHOWN_DEVICES, snapshot
+from drlctl.controller.roster import TURNS_PER_S, Roster, Sender
+from drlctl.controller.summary import with_devices
+from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
+from drlctl.operate.status import status_of
+from drlctl.operate.status_screen import print_status
+from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, PolicyView, ReleaseView
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
+from drlctl.runtime.transport import guard
+from drlctl.runtime.transport.tcp import Traffic
+from tests.drlctl.world import device_of, released, rule_bundle, supervised
+
+EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
+BUSY = replace(EMPTY, ended=(ended_of(1, Outcome(request_id=1, status="ok")),))
+OWN = ControllerReport(request_id=1, pid=1, stopping=False)
+
+
+def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
+    for number in numbers:
+        supervisor.read(Sender(b"%d" % number), replace(report, name=f"d{number}"), at_s, is_behind=is_behind)
+
+
+@pytest.mark.slow
+def test_status_and_page_have_totals_and_the_devices_in_most_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.controller.page.snapshot.LATE_S", 3600.0)  # on a busy host, all would be silent
+    supervisor, _ = supervised()
+    now_s = time.monotonic()
+    release = ReleaseView(present=supervisor.view.present)
+    hear(supervisor, range(270), replace(BUSY, release=release), now_s)
+    hear(supervisor, range(270, 300), replace(BUSY, policy=PolicyView(error="the disk is full")), now_s)
+    supervisor.read_node(Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s)
+    for name, slowdown in (("slow", 10), ("slowest", 20)):
+        world = device_of(supervisor, name.encode())
+        world.name = name
+        world.slowdowns = {"uplink": slowdown}
+        world.run(6)
+    assert list(supervisor.drifting) == ["slowest", "slow"]
+
+    screen = io.StringIO()
+    print_status(status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), now_s)}), screen)
+    assert len(screen.getvalue().splitlines()) < 50
+    for text in ("follows 302 devices", "and 22 more with a fault", "seen by slowest", "14 behind"):
+        assert text in " ".join(screen.getvalue().split())
+    page = snapshot(supervisor)
+    assert (page.num_devices, len(page.devices), page.num_drifting) == (302, SHOWN_DEVICES, 2)
+    assert {"d270", "slowest"} <= {device.name for device in page.devices}
+
+
+def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(roster, "MAX_DEVICES", 2)
+    metrics = Metrics(lambda: True)
+    supervisor = Supervisor(released(rule_bundle()), metrics)
+    hear(supervisor, range(5), EMPTY, 0.0)
+    assert caplog.text.count(NOT_FOLLOWED) == 1
+    assert b'drlctl_unfollowed_total{limit="devices"} 3.0' in metrics.exposition()
+    (problem,) = status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), 1.0)}).problems
+    assert problem.startswith(NOT_FOLLOWED)
+    assert not supervisor.limits.sentences(TOLD_S)
+
+
+def test_a_controller_that_is_behind_leaves_out_requests_but_no_device() -> None:
+    supervisor, _ = supervised()
+    for _ in range(3):
+        hear(supervisor, range(2), BUSY, 0.0, is_behind=True)
+    assert len(supervisor.history.latest) == 2
+    assert "faster than it reads" in supervisor.limits.sentences(0.0)[0]
+    supervisor.tick(2 * SILENT_S, lag_s=2 * SILENT_S)
+    assert len(supervisor.devices) == supervisor.view.num_nodes == 2
+    supervisor.tick(2 * MAX_LAG_S, lag_s=2 * MAX_LAG_S)
+    assert not supervisor.devices
+
+
+def test_many_devices_have_equal_turns_however_much_one_reports() -> None:
+    devices = Roster()
+    turns = Counter[int]()
+    for step in range(16):
+        for number in [*range(TURNS_PER_S), *[0] * 50]:
+            device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * REPORT_PERIOD_S)
+            turns[number] += devices.take_turn(device) and step >= 8
+    assert set(turns.values()) == {2}
+
+
+def test_a_device_gets_its_name_back_when_its_old_connection_is_forgotten() -> None:
+    devices = Roster()
+    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"old", b"new", b"new")] == ["d", "d (2)", "d (2)"]
+    devices.drop(Sender(b"old").device_id)
+    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"new", b"other")] == ["d", "d (2)"]
+
+
+def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:
+    log = FairLog[int](max_entries=3)
+    for number in range(10):
+        log.add(str(number), number)
+    assert log.entries() == [7, 8, 9]
+
+
+def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks: list[int] = []
+    monkeypatch.setattr(guard, "traffic", lambda fd: looks.append(fd) or Traffic())
+    monkeypatch.setattr(guard, "_free_files", lambda: 1000)
+    monkeypatch.setattr(guard, "find_peer", lambda fd, port: ("", 0))
+    watching = guard.ConnectionGuard(1, None, 0)
+    for fd in range(1000):
+        watching.opened(fd)
+    numbers = []
+    for at_s, megabytes in ((1.0, 100), (1.5, 101), (1.6, 120), (2.5, 120), (2.7, 120)):
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "monotonic", lambda at_s=at_s: at_s)
+            patch.setattr(guard, "memory_bytes", lambda megabytes=megabytes: megabytes << 20)
+            watching.check()
+        numbers.append(len(looks) // 1000)
+    assert numbers == [1, 1, 2, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.live
+def test_a_real_controller_follows_the_devices_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The benchmark fails unless all devices get each release, and the controller notices those that are slow or broken."""
+    monkeypatch.setattr(many_devices, "STEADY_S", 0.0)
+    monkeypatch.setattr("sys.argv", ["many_devices", "--devices", "24", "--rate", "20"])
+    many_devices.main()

@@ -1,0 +1,127 @@
+"""Tests of the live page: its data, its protection, and the page itself in a browser."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.controller.history import History, Point
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.page.explanation import explain
+from drlctl.controller.page.routes import page_routes
+from drlctl.controller.roster import Sender
+from drlctl.controller.supervisor import Supervisor
+from drlctl.monitoring.http_status import HttpStatus
+from drlctl.monitoring.node_metrics import NodeHealth
+from tests.drlctl.processes import page
+from tests.drlctl.world import device_of, released, rule_bundle, supervised
+
+HOSTILE_NAME = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture
+def browser() -> Iterator[Any]:
+    playwright = pytest.importorskip("playwright.sync_api", reason="needs the extra `ci`")
+    if (chromium := shutil.which("chromium")) is None:
+        pytest.skip("needs chromium on the PATH")
+    with playwright.sync_playwright() as driver, contextlib.closing(driver.chromium.launch(executable_path=chromium)) as started:
+        yield started
+
+
+def test_a_point_has_the_figures_of_its_step() -> None:
+    ended, now_s = supervised()[1].run(0.25)[0], [100.0]
+    history = History(lambda: now_s[0])
+    for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("ok", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
+        history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
+    assert history.points() == []
+    now_s[0] = 102.0
+    assert history.points() == [
+        Point(at_s=100, num_requests=3, num_missed=1, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slowdown", [1, 3])
+def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slowdown: float) -> None:
+    supervisor, world = supervised(max_drift=1.5)
+    world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
+    world.run(30)
+    explained = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)
+    best = explained.candidates[0]
+    assert best.is_chosen
+    assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
+    assert (explained.decider, best.preference is None) == (("the policy", False) if slowdown == 1 else ("the queue price (drift)", True))
+    assert {"device", "edge", "cloud"} <= {candidate.choice.place for candidate in explained.candidates}
+
+
+def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
+    supervisor = Supervisor(released(rule_bundle(), chooser="random"), Metrics(lambda: True))
+    device_of(supervisor, b"first").run(1)
+    candidates = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies).candidates
+    assert [one.preference for one in candidates if one.is_chosen] == [None]
+
+
+@pytest.mark.slow
+def test_every_address_of_the_page_needs_the_token() -> None:
+    routes = page_routes(supervised()[0], lambda: False)
+    with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=routes)) as http:
+        assert {page(http.address + path)[0] for path in routes} == {401}
+
+
+@pytest.mark.slow
+def test_the_page_in_a_browser(browser: Any) -> None:
+    (supervisor, world), is_ready, errors, fetched = supervised(), [True], [], []
+    world.name = HOSTILE_NAME
+
+    def run(seconds: float) -> None:
+        world.run(seconds)
+        supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
+
+    with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=page_routes(supervisor, lambda: is_ready[0]))) as http:
+        tab = browser.new_page()
+        tab.on("pageerror", lambda error: errors.append(error))
+        tab.on("console", lambda message: errors.append(message.text))
+        tab.on("request", lambda request: fetched.append(request.url))
+        tab.goto(http.address.replace("://", "://anybody:secret@"))
+        tab.wait_for_selector("#state:text('No device')")
+        run(5)
+        tab.wait_for_selector("#state:text('Healthy')")
+        assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge", "cloud"]
+        tab.wait_for_selector("#why .chosen:has-text('edge')")
+
+        world.slowdowns = {"uplink": 10}
+        run(4)
+        tab.wait_for_selector("#state:text('Drift')")
+        assert "320 kbit/s" in tab.inner_text(".link.warn")
+        tab.click(f"#requests button[value='{world.number}']")
+        tab.wait_for_selector("#why b:text('the queue price (drift)')")
+        assert "device" in tab.inner_text("#why .chosen")
+        tab.wait_for_selector("#latency path[d^='M']", state="attached")
+        assert tab.is_hidden("#wrong")
+        for correct in (True, True, True, False):
+            supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.entries()[-1].ended, correct=correct), 1.0)
+        tab.wait_for_selector("#wrong .figure:has-text('1 of 4')")
+        for width in (1280, 390):
+            tab.set_viewport_size({"width": width, "height": 800})
+            assert tab.evaluate("document.documentElement.scrollWidth") <= width
+
+        world.tiers = ("device", "edge")
+        run(1)
+        tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
+        assert "not reached" in tab.inner_text(".node.bad")
+        world.num_links = 1
+        run(1)
+        tab.wait_for_selector(".node.bad", state="detached")
+        assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge"]
+        assert "cloud" not in tab.inner_text("#notices")
+        assert not errors
+        assert all(url.replace("anybody:secret@", "").startswith(http.address) for url in fetched)
+
+        is_ready[0] = False
+        tab.wait_for_selector("#state:text('No connection')")
+        tab.close()

@@ -1,0 +1,152 @@
+"""Tests of an operator's releases at the controller: waiting for the nodes, the trial, the way back, and a restart."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from drlctl.controller.candidate import LoadedRelease
+from drlctl.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.roster import Sender
+from drlctl.controller.supervisor import Supervisor
+from drlctl.controller.trial import TrialState
+from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
+from drlctl.site.releases import RolloutState
+from tests.drlctl.world import device_of, digest_of, released, rule_bundle, true_model
+
+
+def version(name: str) -> LoadedRelease:
+    return released(rule_bundle(made_at=name), version=name)
+
+
+def number_of(loaded: LoadedRelease) -> int:
+    return loaded.release.number
+
+
+def started(present: LoadedRelease) -> Supervisor:
+    supervisor = Supervisor(present, Metrics(lambda: True))
+    supervisor.tick(-GATHER_S)
+    return supervisor
+
+
+def hear(supervisor: Supervisor, at_s: float, **holding: LoadedRelease) -> None:
+    """Each named node holds one release.  Those whose names begin with `edge` are servers."""
+    for name, loaded in holding.items():
+        view = ReleaseView(present=number_of(loaded), held=(number_of(loaded),))
+        if name.startswith("edge"):
+            supervisor.read_node(Sender(name.encode()), NodeReport(name=name, tier="edge", release=view), at_s)
+        else:
+            supervisor.read(
+                Sender(name.encode()), DeviceReport(name=name, emulated=False, nodes=(), links=(), ended=(), release=view), at_s
+            )
+    supervisor.tick(at_s)
+
+
+def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> None:
+    old, new = version("old"), version("new")
+    supervisor = started(old)
+    hear(supervisor, 0.0, edge=old, a=old, b=old, c=old)
+    supervisor.offer(new, "direct")
+    for at_s in (1.0, 1000.0):
+        hear(supervisor, at_s, edge=old, a=new, b=new, c=old)
+    assert supervisor.view.news == f"release {number_of(new)} is being fetched: it waits for c, edge"
+    for at_s, present in ((1001.0, old), (1000.0 + PATIENCE_S, old), (1001.0 + PATIENCE_S, new)):
+        hear(supervisor, at_s, edge=new, a=new, b=new, c=old)
+        assert supervisor.loaded is present
+    assert [node.name for node in supervisor.view.behind] == ["c"]
+
+
+def test_a_controller_that_has_just_started_waits_until_its_nodes_can_have_connected() -> None:
+    old, new = version("old"), version("new")
+    supervisor = Supervisor(old, Metrics(lambda: True))
+    supervisor.offer(new, "direct")
+    hear(supervisor, 0.0, a=new)
+    hear(supervisor, GATHER_S / 2, edge=old)
+    hear(supervisor, 2 * GATHER_S, edge=old, a=new)
+    assert supervisor.loaded is old
+
+
+def test_each_rollback_goes_back_one_release_and_no_node_holds_it_up() -> None:
+    first, second, third = map(version, "abc")
+    supervisor = started(first)
+    for loaded in (second, third):
+        supervisor.offer(loaded, "direct")
+        hear(supervisor, 0.0, edge=loaded)
+    for at_s, loaded in ((10.0, second), (20.0, first)):
+        assert supervisor.state(0).earlier[-1] == number_of(loaded)
+        supervisor.offer(loaded, "back")
+        hear(supervisor, at_s, edge=third)
+        assert supervisor.loaded is not loaded
+        hear(supervisor, at_s + BACK_S, edge=third)
+        assert supervisor.loaded is loaded
+    assert supervisor.state(0).earlier == ()
+
+
+def test_an_order_withdraws_a_candidate() -> None:
+    old, new = version("2020"), version("2021")
+    supervisor = started(old)
+    supervisor.offer(new)
+    supervisor.offer(old, "back")
+    assert (supervisor.loaded, supervisor.rollout().candidate) == (old, None)
+    assert "is withdrawn" in supervisor.view.news
+
+
+def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
+    supervisor = started(version("old"))
+    supervisor.offer(new := version("new"))
+    for at_s in (0.0, 9.0):
+        hear(supervisor, at_s, camera=new)
+    assert supervisor.view.news.endswith("is on trial: 0% done; it waits for requests on camera")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("joules", "result"), [(0.0, "accepted"), (20.0, "rolled back")])
+def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
+    old, new = version("old"), version("new")
+    supervisor = started(old)
+    world = device_of(supervisor, b"first")
+    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
+    supervisor.offer(new)
+    world.run(1)
+    while supervisor.view.candidate:
+        assert world.now_s < 200
+        state = msgspec.json.decode(msgspec.json.encode(supervisor.state(0)), type=RolloutState)
+        supervisor = Supervisor(old, Metrics(lambda: True))
+        supervisor.restore(state)
+        supervisor.offer(new, state.mode, msgspec.json.decode(state.trial, type=TrialState))
+        world.exchange = device_of(supervisor, b"first").exchange
+        world.run(2.5)
+    assert f"is {result}" in supervisor.view.news
+    assert supervisor.loaded is (new if result == "accepted" else old)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("old_error", "joules", "result"), [(0.0, 0.0, "accepted"), (0.5, 3.0, "rolled back")])
+def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(old_error: float, joules: float, result: str) -> None:
+    def erring(name: str, error: float) -> LoadedRelease:
+        model = true_model()
+        model = replace(model, expected_error=(error,) * len(model.expected_error), objective=replace(model.objective, error=20.0))
+        return released(rule_bundle(model, made_at=name), version=name)
+
+    new = erring("new", 0.5)
+    supervisor = started(erring("old", old_error))
+    world = device_of(supervisor, b"first")
+    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
+    supervisor.offer(new)
+    while supervisor.view.candidate:
+        assert world.now_s < 200
+        world.run(2.5)
+    assert f"is {result}" in supervisor.view.news
+
+
+def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_trial() -> None:
+    supervisor = started(old := version("old"))
+    hear(supervisor, 0.0, camera=old)
+    supervisor.offer(released(rule_bundle(), "old", chooser="own:Rule"), "direct")
+    view = ReleaseView(present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed")
+    supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
+    assert supervisor.loaded is old
+    assert supervisor.view.news.endswith(f"is withdrawn: on camera, {view.error}")

@@ -1,0 +1,244 @@
+"""Tests of the status pages: who may read them, and clients that are slow or many."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import socket
+import ssl
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from starlette.responses import Response, StreamingResponse
+
+from drlctl.monitoring import http_server
+from drlctl.monitoring.http_status import HttpStatus, PagesConfig
+from drlctl.runtime.errors import InvalidConfig
+
+TOKEN = "a-token"
+LIMIT_S = 30.0
+
+
+class Healthy:
+    """A daemon that works."""
+
+    def live(self) -> bool:
+        return True
+
+    def ready(self) -> bool:
+        return True
+
+    def status(self) -> dict[str, object]:
+        return {"ready": True}
+
+    def exposition(self) -> bytes:
+        return b"up 1\n"
+
+
+@contextlib.contextmanager
+def serving(token: str = "", certificate: Path | None = None) -> Iterator[HttpStatus]:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), token, certificate)) as pages:
+        yield pages
+
+
+def code_of(url: str, token: str = "", context: ssl.SSLContext | None = None, host: str = "") -> int:
+    """The status code of a page.  `host`: the header Host, by default that of the URL."""
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
+    if host:
+        request.add_header("Host", host)
+    try:
+        with urllib.request.urlopen(request, timeout=LIMIT_S, context=context) as response:
+            return int(response.status)
+    except urllib.error.HTTPError as exc:
+        with exc:
+            return int(exc.code)
+
+
+def test_the_token_protects_what_the_pages_tell() -> None:
+    """Health checks need none, because they tell nothing else."""
+    with serving(TOKEN) as pages:
+        codes = {
+            path: [code_of(pages.address + path, token) for token in ("", "wrong", TOKEN)] for path in ("/livez", "/metrics", "/status")
+        }
+    assert codes == {"/livez": [200, 200, 200], "/metrics": [401, 401, 200], "/status": [401, 401, 200]}
+
+
+@pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", None])
+def test_keys_without_a_usable_token_open_no_page(tmp_path: Path, content: bytes | None) -> None:
+    """The file is empty, blank, damaged or missing."""
+    if content is not None:
+        (tmp_path / "http.token").write_bytes(content)
+    with pytest.raises(InvalidConfig, match=r"http\.token"):
+        PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())
+
+
+@pytest.mark.slow
+def test_pages_without_a_token_refuse_foreign_host_names() -> None:
+    """A stranger's name may resolve to this host.  Health checks, and pages with a token, answer under every name."""
+    own = ("localhost:80", "LOCALHOST", "127.0.0.1:80", "[::1]:80", "192.0.2.1", socket.gethostname())
+    foreign = ("stranger.example:80", "localhost.stranger.example", "127.0.0.1.stranger.example", "[", "x/livez?")
+    with serving() as pages:
+        assert {code_of(pages.address + "/status", host=host) for host in own} == {200}
+        assert {code_of(pages.address + "/status", host=host) for host in foreign} == {421}
+        assert code_of(pages.address + "/readyz", host="edge.example") == 200
+    with serving(TOKEN) as pages:
+        assert code_of(pages.address + "/metrics", TOKEN, host="edge.example") == 200
+
+
+@pytest.fixture
+def certificate(tmp_path: Path) -> Path:
+    """A certificate for localhost, which signs itself, and its key."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
+    now = datetime.datetime.now(datetime.UTC)
+    made = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, now + datetime.timedelta(days=1))
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    path = tmp_path / "http.pem"
+    path.write_bytes(secret + made.public_bytes(serialization.Encoding.PEM))
+    return path
+
+
+def test_https(certificate: Path, tmp_path: Path) -> None:
+    """With a certificate, there is no page without encryption."""
+    with serving(certificate=certificate) as pages:
+        assert pages.address.startswith("https://")
+        url = pages.address.replace("127.0.0.1", "localhost") + "/status"
+        assert code_of(url, context=ssl.create_default_context(cafile=certificate)) == 200
+        with pytest.raises(OSError, match=r"."):
+            code_of(url.replace("https", "http"))
+    (tmp_path / "other.pem").write_text("nothing")
+    with pytest.raises(InvalidConfig, match="PEM"), serving(certificate=tmp_path / "other.pem"):
+        pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_certificate", [False, True])
+def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool) -> None:
+    """However many there are.  Each new connection ends the oldest, also one that has not finished its TLS handshake."""
+    with contextlib.ExitStack() as stack, serving(certificate=certificate if with_certificate else None) as pages:
+        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
+        host, port = pages.address.rpartition("/")[2].split(":")
+        silent = [stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S)) for _ in range(30)]
+        silent[-1].sendall(b"GET /sta")
+        url, context = pages.address.replace("127.0.0.1", "localhost"), ssl.create_default_context(cafile=certificate)
+        assert code_of(url + "/livez", context=context) == 200
+        assert silent[0].recv(1) == b"", "the oldest connection has ended"
+
+
+def test_other_hosts_need_a_certificate_and_keys(tmp_path: Path, certificate: Path) -> None:
+    """The errors name what is missing."""
+
+    def config(**options: object) -> PagesConfig:
+        return PagesConfig(address="0.0.0.0:0", **options)  # type: ignore[arg-type]
+
+    with pytest.raises(InvalidConfig, match="a token"):
+        config(certificate=certificate)
+    with pytest.raises(InvalidConfig, match="a certificate"):
+        config(keys=tmp_path)
+    config(keys=tmp_path, certificate=certificate)
+
+
+def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There, the socket cannot even be created."""
+
+    def refuse(*_: object) -> None:
+        raise OSError("Address family not supported by protocol")
+
+    monkeypatch.setattr("socket.socket.__init__", refuse)
+    with pytest.raises(InvalidConfig, match="not supported by protocol; choose another --http"):
+        HttpStatus("[::1]:0", Healthy())
+
+
+def connect(pages: HttpStatus, certificate: Path | None = None, source: str = "127.0.0.1") -> socket.socket:
+    connection = socket.create_connection(("127.0.0.1", int(pages.address.rpartition(":")[2])), LIMIT_S, (source, 0))
+    if certificate is None:
+        return connection
+    return ssl.create_default_context(cafile=certificate).wrap_socket(connection, server_hostname="localhost")
+
+
+def make_request(path: str, *headers: str) -> bytes:
+    return "\r\n".join([f"GET {path} HTTP/1.1", "Host: localhost", *headers, "", ""]).encode()
+
+
+def read_all(connection: socket.socket) -> bytes:
+    parts = []
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
+        while part := connection.recv(1 << 20):
+            parts.append(part)
+    return b"".join(parts)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize(("num_sent", "num_answered"), [(16, 16), (300, 0)])
+def test_only_few_requests_may_wait_on_a_connection(certificate: Path, has_tls: bool, num_sent: int, num_answered: int) -> None:
+    used = certificate if has_tls else None
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, used)) as pages, connect(pages, used) as connection:
+        connection.sendall((num_sent - 1) * make_request("/status") + make_request("/status", "Connection: close"))
+        assert read_all(connection).count(b"HTTP/1.1 401") == num_answered
+
+
+def test_many_short_headers_are_refused() -> None:
+    with serving() as pages, connect(pages) as connection:
+        connection.sendall(make_request("/livez", *["a:"] * 1000))
+        assert read_all(connection).startswith(b"HTTP/1.1 400")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_unread_responses_share_one_budget(certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
+    monkeypatch.setattr(http_server, "MAX_UNSENT_BYTES", 1_000_000)
+    used = certificate if has_tls else None
+    body = bytes(20_000_000)
+    with (
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", used, {"/large": lambda _: Response(body)})) as pages,
+        connect(pages, used) as deaf,
+        connect(pages, used) as honest,
+    ):
+        for connection in (deaf, honest):
+            connection.sendall(make_request("/large", "Connection: close"))
+            connection.recv(1)
+        assert read_all(honest).endswith(body)
+        assert len(read_all(deaf)) < len(body)
+
+
+def test_a_stream_ends_with_its_connection_although_a_request_waits_behind_it() -> None:
+    ended = threading.Event()
+
+    async def stream() -> AsyncIterator[bytes]:
+        try:
+            yield b"first"
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: StreamingResponse(stream())})) as pages:
+        with connect(pages) as connection:
+            connection.sendall(2 * make_request("/events"))
+            connection.recv(1)
+        assert ended.wait(LIMIT_S)
+
+
+def test_strangers_displace_neither_a_holder_of_the_token_nor_another_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN)) as pages, contextlib.ExitStack() as stack:
+        holder = stack.enter_context(connect(pages))
+        holder.sendall(make_request("/status", f"Authorization: Bearer {TOKEN}"))
+        holder.recv(1)
+        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)
+        newcomer = stack.enter_context(connect(pages, source="127.0.0.2"))
+        crowd = [stack.enter_context(connect(pages)) for _ in range(20)]
+        assert read_all(crowd[10]) == b""
+        for connection in (holder, newcomer):
+            connection.sendall(make_request("/livez", "Connection: close"))
+            assert read_all(connection).endswith(b"ok\n")

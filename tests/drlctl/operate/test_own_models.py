@@ -1,0 +1,238 @@
+"""Tests of a user's own models: versions on live nodes and in profiles, and how models are kept, copied and removed."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from itertools import combinations_with_replacement
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnx
+import pytest
+from msgspec.structs import replace
+
+from drlctl.client.answers import RequestFailed
+from drlctl.client.client import Client
+from drlctl.operate.status import status_of
+from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
+from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
+from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.errors import InvalidProfile, UnknownModel
+from drlctl.runtime.files import cache_dir, models_dir, write_json
+from drlctl.runtime.models import build
+from drlctl.runtime.models.build import ensure_model, find_model
+from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.profiling.profile import save_profile
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.progress import silent
+from drlctl.runtime.topology import Topology
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+from drlctl.workflows.modelling.building import add_model, build_model
+from drlctl.workflows.profiles.files import find_pair, new_profile_path, profile_path
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.workflows.profiles.test_files import MINE
+from tests.runtime.live_helpers import wait_for_all_tiers
+from tests.runtime.node.test_process import serving
+
+pytestmark = pytest.mark.timed
+
+CLASSES = ("red", "green", "blue")
+INPUTS = np.tile(np.eye(3, dtype=np.float32), (10, 1))
+LABELS = np.arange(30) % 3
+
+
+@pytest.fixture(autouse=True)
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host without models, whose cache and data have separate folders."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DRLCTL_CACHE", raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+
+
+def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path:
+    """Add the model `net`, whose class is its largest input.  Each `order` of its hidden values is as right."""
+    model = onnx.parser.parse_model(
+        '<ir_version: 8, opset_import: ["": 17]> net (float[1,3] x) => (float[1,3] y)'
+        "{ a = MatMul(x, first)  b = Relu(a)  y = MatMul(b, last) }"
+    )
+    mix = np.eye(3, dtype=np.float32)[list(order)]
+    model.graph.initializer.extend([onnx.numpy_helper.from_array(mix, "first"), onnx.numpy_helper.from_array(5 * mix.T, "last")])
+    onnx.save(model, "net.onnx")
+    np.savez("net.npz", x=INPUTS, labels=labels, classes=np.array(CLASSES))
+    return Path(add_model("net.onnx", ModelOptions(data="net.npz"), silent).directory)
+
+
+def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
+    return NodeConfig(name=tier, tier=tier, model_dirs=(str(folder),), upstream=upstream, topology=Topology())
+
+
+@pytest.mark.parametrize("behind", ["edge", "cloud"])
+def test_no_answer_is_made_of_two_versions(behind: str) -> None:
+    """A node still runs on the old folder.  Decisions that need it are refused, others are answered, and the status names it."""
+    old = add()
+    new = add((1, 2, 0))
+    before = load_manifest(old)
+    after = load_manifest(new)
+    end = after.num_stages
+    with (
+        serving(node("cloud", old)) as cloud,
+        serving(node("edge", old if behind == "edge" else new, cloud.address)) as edge,
+        serving(node("device", new, edge.address)) as device,
+        Client(device.address) as client,
+        Context() as context,
+        Session(context, device.address) as session,
+    ):
+        wait_for_all_tiers(session)
+        for p, q in combinations_with_replacement(range(end + 1), 2):
+            try:
+                answer = client.infer(INPUTS[:1], decision=f"fp32 x0 d{p}-e{q}", deadline_s=30.0)
+            except RequestFailed as exc:
+                answer = exc.answer
+            needs_old = (p if behind == "edge" else q) < end
+            assert (answer.answer, answer.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
+        assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
+        report = session.status()
+        models = client._submitter._models
+        stale = models[""]._replace(manifest=before)  # as if the client had not noticed a restart of the device
+        models[""] = stale
+        repeated = client.infer(INPUTS[:1], deadline_s=30.0)
+        assert (repeated.answer, repeated.version) == ("red", after.version)
+        models[""] = stale
+        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
+        assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
+    difference = f"has version {before.version} of net, expected {after.version};"
+    assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
+
+
+def test_a_profile_is_only_for_its_version_and_examples() -> None:
+    folder = add()
+    profile = reference_profile(folder)
+    path = profile_path("net")
+    save_profile(profile, path)
+    assert new_profile_path("net", MINE) != path  # it is still of use
+    version = load_manifest(add((1, 2, 0))).version
+    with pytest.raises(InvalidProfile, match=f"version {version} in place of {profile.model_version}; measure it again"):
+        find_pair(MINE, path=path)
+    assert load_manifest(add(labels=(LABELS + 1) % 3)).version == profile.model_version
+    with pytest.raises(InvalidProfile, match="other results on its examples"):
+        find_pair(MINE, path=path)
+
+
+def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = add()
+    for source in ("net.onnx", "net.npz"):
+        Path(source).unlink()
+    shutil.rmtree(tmp_path / "cache", ignore_errors=True)
+    monkeypatch.setattr(build, "SOFTWARE_VERSION", "99.0")
+    assert ensure_model("net") == folder
+    assert Path(find_spec("net").graph).is_file()
+    entry = models_dir() / "net.model.json"
+    write_json(entry, json.loads(entry.read_text()) | {"spec": {"of": "a later drlctl"}})
+    assert ensure_model("net") == folder
+
+
+def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
+    first = add()
+    second = add()
+    assert first != second == ensure_model("net")
+    assert load_manifest(first).version == load_manifest(second).version
+    shutil.rmtree(second)
+    with pytest.raises(UnknownModel, match="drlctl models build net"):
+        ensure_model("net")
+    assert Path(build_model("net", ModelOptions(), silent).directory) == ensure_model("net")
+
+
+def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere) -> None:
+    folder = add()
+    version = load_manifest(folder).version
+    shutil.copytree(folder, "copy")
+    add((1, 2, 0))
+    assert run_here("models", "remove", "net", cwd=tmp_path).returncode == 0
+    assert not [path for path in models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"]
+    assert "net" not in names()
+
+    Path("copy/extra.py").write_text("")
+    added = json.loads(run_here("models", "add", "copy", "--json", cwd=tmp_path).stdout)
+    shutil.rmtree("copy")
+    assert added["version"] == version
+    assert ensure_model("net") == Path(added["directory"])
+    assert not (ensure_model("net") / "extra.py").exists()
+    for command in (("list",), ("show", "net")):
+        assert version in run_here("models", *command, cwd=tmp_path).stdout
+    with pytest.raises(UnknownModel, match="added as a folder"):
+        find_spec("net")
+
+
+def test_a_copy_of_a_zoo_model_replaces_the_own_build() -> None:
+    """Two hosts that build it get two versions."""
+    folder = shutil.copytree(add(), Path("copy"))
+    write_json(folder / MANIFEST_NAME, replace(load_manifest(folder), model="digits-cnn"))
+    assert add_folder(folder) == find_model("digits-cnn")
+    remove("digits-cnn")
+    assert find_model("digits-cnn") is None
+    with pytest.raises(UnknownModel, match="comes with drlctl"):
+        remove("digits-cnn")
+
+
+def rewritten(old: str, new: str) -> Callable[[Path], object]:
+    return lambda folder: (folder / MANIFEST_NAME).write_text((folder / MANIFEST_NAME).read_text().replace(old, new))
+
+
+def flip_bytes(folder: Path) -> None:
+    path = folder / stored_files(load_manifest(folder))[0].path
+    path.write_bytes(path.read_bytes()[::-1])
+
+
+def link_outside(folder: Path) -> None:
+    (folder / EXAMPLES_NAME).unlink()
+    (folder / EXAMPLES_NAME).symlink_to(Path("net.npz").resolve())
+
+
+def make_pipe(folder: Path) -> None:
+    (folder / MANIFEST_NAME).unlink()
+    os.mkfifo(folder / MANIFEST_NAME)
+
+
+def test_a_hostile_folder_is_refused() -> None:
+    folder = add()
+    faults = [
+        (rewritten('"model": "net"', '"model": "../net"'), "a valid name"),
+        (rewritten('"path": "fp32/', '"path": "../0/fp32/'), "missing or damaged"),
+        (rewritten(f'"format": {FORMAT}', f'"format": {FORMAT + 1}'), "upgrade drlctl"),
+        (flip_bytes, "is corrupt"),
+        (link_outside, "missing or damaged"),
+        (make_pipe, "missing or damaged"),
+    ]
+    for number, (spoil, message) in enumerate(faults):
+        copy = shutil.copytree(folder, Path(str(number)))
+        spoil(copy)
+        with pytest.raises(UnknownModel, match=message):
+            add_folder(copy)
+    assert find_model("net") == folder
+
+
+def test_models_of_an_earlier_drlctl_are_taken_over() -> None:
+    """They are in the cache.  If there are several versions, the user chooses."""
+    old = add()
+    new = add((1, 2, 0))
+    cached = cache_dir() / "models"
+    write_json(cached / "net.spec.json", find_spec("net"))
+    for folder in (old, new):
+        folder.rename(cached / folder.name)
+    (models_dir() / "net.model.json").unlink()
+    assert "net" in names()
+    with pytest.raises(UnknownModel, match=f"several versions .*models add FOLDER.*{old.name}"):
+        find_model("net")
+    shutil.rmtree(cached / old.name)
+    version = load_manifest(cached / new.name).version
+    assert ensure_model("net").parent == models_dir()
+    shutil.rmtree(cached)
+    assert load_manifest(ensure_model("net")).version == version

@@ -1,0 +1,103 @@
+"""Tests of the status of a running system, and of its screen."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.operate.status import Questions, Silent, SystemStatus, recent, status_of
+from drlctl.operate.status_screen import print_status
+from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, StatusReport
+from drlctl.runtime.transport.sockets import Context
+from tests.drlctl.processes import DaemonProcess
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
+
+CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})
+
+
+def device_after(*decisions: Decision) -> StatusReport:
+    """A device that has answered requests with these decisions, each within 30 ms, and refused one."""
+    device = make_device()
+    for number, chosen in enumerate(decisions):
+        device.handle(submit(number, 1.0 + number, chosen))
+        device.handle(computed(number, 1.0 + number, 1.03 + number, [LOGITS]))
+    device.handle(submit(99, 50.0, decision((3, 3)), deadline_s=0.0))
+    device.handle(submit(100, 50.1, decision((3, 3))))
+    return device.status(0, 50.2)
+
+
+def screen(status: SystemStatus) -> str:
+    file = io.StringIO()
+    print_status(status, file)
+    return file.getvalue()
+
+
+def test_the_screen_of_a_working_system_fits() -> None:
+    """On 80 columns, without a column left out."""
+    nodes = {"device": device_after(*[decision((3, 3))] * 3), "edge": make_node().status(0, 0.7)}
+    text = screen(status_of({**nodes, "cloud": make_node("cloud", upstream=False).status(0, 0.7), "controller": CONTROLLER}))
+    lines = text.splitlines()
+    assert lines[0] == "everything works"
+    assert max(map(len, lines)) <= 80
+    assert "--wide" not in text
+    assert "half within 50 ms" in text
+    assert [line.split() for line in lines if line.startswith("device  ") and "fp32" in line] == [
+        ["device", "fp32", "1", "client", "100.0%", "1"]
+    ]
+    assert "7 by policy" in text
+
+
+def test_it_says_first_what_is_down() -> None:
+    """Processes that do not answer, and links on which nothing arrives."""
+    edge = make_node()
+    edge.node.peers.up.lost("test")  # type: ignore[union-attr]
+    status = status_of({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not answer")})
+    assert status.problems == ("cloud is DOWN: tcp://127.0.0.1:7 does not answer", "edge does not reach the cloud")
+    assert screen(status).startswith("cloud is DOWN")
+
+
+def test_a_device_tells_about_the_nodes_above() -> None:
+    """So its address is enough to see their queues."""
+    rows = [line.split() for line in screen(status_of({"tcp://device": device_after()})).splitlines()]
+    assert ["edge", "up", "2", "250", "ms"] in [row[:5] for row in rows]
+    assert ["device", "to", "edge", "up"] in [row[:4] for row in rows]
+
+
+def test_recent_requests() -> None:
+    """Only those since the earlier status count, and all of them after a restart."""
+    one, three = device_after(decision((3, 3))), device_after(*[decision((3, 3))] * 3)
+    (node,) = recent(status_of({"device": three}), status_of({"device": one})).nodes.values()
+    assert node.counters["results"] == 2
+    assert [(counted.status, counted.num_requests) for counted in node.decisions] == [("ok", 2)]
+    assert node.latencies is not None
+    assert sum(node.latencies.numbers) == 2
+    restarted = status_of({"device": StatusReport(**{name: getattr(three, name) for name in three.__struct_fields__} | {"pid": 2})})
+    assert recent(restarted, status_of({"device": one})) == restarted
+
+
+@pytest.mark.live
+def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProcess) -> None:
+    """Within one time limit for all of them."""
+    with Context(running.keys) as context:
+        questions = Questions(context, {"controller": running.address, "edge": "tcp://127.0.0.1:9"})
+        try:
+            status = questions.ask()
+        finally:
+            questions.close()
+    report = status.processes["controller"]
+    assert isinstance(report, ControllerReport)
+    assert report.pid == running.process.pid
+    assert status.problems == ("edge is DOWN: tcp://127.0.0.1:9 does not answer",)
+
+
+def test_other_versions_of_a_model_are_problems() -> None:
+    """Of a further edge."""
+    other = {"tiny": "old"}
+    device = replace(make_device().status(0, 0.7), edges=(EdgeView(address="tcp://far:1", name="far", state="refused", versions=other),))
+    problems = status_of({"device": device, "controller": CONTROLLER}).problems
+    own = tiny_manifest().version
+    assert [problem.partition(";")[0] for problem in problems] == [
+        f"device does not use the edge 'far': it has version old of tiny, expected {own}",
+    ]

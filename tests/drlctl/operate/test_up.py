@@ -1,0 +1,67 @@
+"""What only `drlctl up` does.  tests/drlctl/site/test_both_ways.py has what it shares with any site."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.client.client import Client
+from drlctl.site.folder import RELEASES_NAME, occupy, site_dir, temporary_site_dir
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
+
+SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
+
+
+def has_ended(process: psutil.Process) -> bool:
+    return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+
+
+def test_commands_mean_the_site_of_up_unless_the_lasting_one_runs(tmp_path: Path) -> None:
+    with use_home(tmp_path):
+        with occupy(temporary_site_dir().parent, ""):
+            assert site_dir() == temporary_site_dir()
+            with occupy(tmp_path / "site" / RELEASES_NAME, ""):
+                assert site_dir() == tmp_path / "site"
+        assert site_dir() == tmp_path / "site"
+
+
+@pytest.mark.timed
+def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(bundle_path: Path, tmp_path: Path, run_here: RunHere) -> None:
+    fleet = ("--set", "topology.num_edges=2", "--set", 'topology.devices={a={edges=["edge-1"]},b={edges=["edge"]}}')
+    with up(tmp_path, "--bundle", bundle_path, *fleet) as running, Client() as client:
+        assert (running.ready["scenario"], client.infer(SEVEN, deadline_s=30).emulated) == ("congested", True)
+        processes = json.loads(run_here("status", "--json", cwd=tmp_path).stdout)["processes"]
+        for device, edge in (("a", "edge-1"), ("b", "edge")):
+            assert processes[device]["policy"]["digests"] == {"digits-cnn": load_bundle(bundle_path).manifest.digest}
+            assert [one["address"] for one in processes[device]["edges"]] == [running.ready["addresses"][edge]]
+        again = run_here("up", cwd=tmp_path)
+        assert (again.returncode, "runs already" in again.stderr) == (78, True)
+        running.process.send_signal(signal.SIGINT)
+        assert running.process.wait(START_LIMIT_S) == 0
+    assert all(map(has_ended, running.children.values()))
+    assert not Path(running.ready["site"]).exists()
+
+
+@pytest.mark.timed
+def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, run_here: RunHere) -> None:
+    with up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running, Client() as client:
+        answer = client.infer(SEVEN, deadline_s=30)
+        assert (answer.computed_on, answer.outcome.decided_by, answer.emulated) == ("cloud", "policy", False)
+        running.process.kill()
+        until(lambda: all(map(has_ended, running.children.values())), START_LIMIT_S)
+        alone = run_here("infer", str(SEVEN), cwd=tmp_path)
+    assert (alone.returncode, "`drlctl up` in another terminal" in alone.stderr) == (69, True)
+
+
+@pytest.mark.live
+def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text("raise RuntimeError('out of order')")
+    with use_home(tmp_path):
+        done = run_cli("up", "--policy", "broken.py:Rule", "--logs", "logs", cwd=tmp_path, timeout_s=200)
+    assert (done.returncode != 0, "out of order" in done.stderr) == (True, True), done.stderr

@@ -1,0 +1,192 @@
+"""The owner's allowance for losses binds policies, fallbacks and hedges, and a site follows a change of it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from typer.testing import CliRunner
+
+from drlctl.cli import app
+from drlctl.envs.cost.model import allowed_decisions
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.operate import founding
+from drlctl.operate.joined_node import node_config
+from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
+from drlctl.policy.generalist import generalist_for, make_general_policy
+from drlctl.policy.model_policy import ModelPolicy, pack_policy
+from drlctl.runtime.artifacts.losses import Allowance, Evidence
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import Decided, Decision
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.site.description import read_description
+from drlctl.site.machine import read_machine
+from drlctl.site.releases import ReleaseFolder
+from tests.envs.profiles import make_task_profile
+from tests.runtime.protocol_helpers import (
+    decision,
+    make_device,
+    make_identity,
+    pass_time,
+    received,
+    runs,
+    submit,
+    tiny_manifest,
+)
+
+FULL = replace(tiny_manifest().variants["fp32"], accuracy=dict.fromkeys(("validation", "test"), (0.5, 1.0)))
+EVIDENCE = Evidence(
+    techniques=("int8",), num_examples=600, num_changed=0, bound=0.01, worst_class="a: 0 of 300", lack="", saved_time=0.9, saved_traffic=0
+)
+OWN = replace(
+    tiny_manifest(), variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)}, lossy_choices={"int8": EVIDENCE}
+)
+"""A user's model whose int8 is tempting: ten times as fast, and as accurate."""
+EXACT = decision((3, 3))
+INT8 = replace(EXACT, variant="int8")
+ALLOWED_VARIANTS = [(Allowance(), "fp32"), (Allowance(0.009), "fp32"), (Allowance(0.01), "int8"), (Allowance(None, ("int8",)), "int8")]
+
+
+def scenario_of(settings: list[str]) -> Scenario:
+    return load_scenario("local", settings=settings)
+
+
+def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:
+    return make_device(manifest=OWN, identity=replace(make_identity("device"), allowance=allowance), **options)
+
+
+@pytest.mark.parametrize(
+    ("lossy", "names"),
+    [
+        (replace(EXACT, exit=0), ("exits",)),
+        (replace(EXACT, early_exit=True), ("exits",)),
+        (replace(EXACT, codec="webp30/2"), ("webp30/2",)),
+        (replace(EXACT, codec="int8+zstd"), ("int8-codec",)),
+        (replace(INT8, codec="jpeg75"), ("int8", "jpeg75")),
+    ],
+)
+def test_a_choice_without_evidence_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -> None:
+    assert not Allowance(0.99, ("int8",)).allows(OWN, lossy)
+    assert Allowance(None, names).allows(OWN, lossy)
+    assert Allowance(1).allows(OWN, lossy)
+
+
+def test_only_a_shipped_model_is_lossy_by_default() -> None:
+    shipped = replace(OWN, lossy_choices=None)
+    added_earlier = replace(shipped, own_inputs=(TensorType(name="x", dtype="float32", shape=(1, 4)),))
+    assert [Allowance().allows(model, INT8) for model in (shipped, added_earlier, OWN)] == [True, False, False]
+    assert not Allowance(0).allows(shipped, INT8)
+    assert Allowance().allows(OWN, replace(EXACT, cuts=(1, 2), codec="identity+zstd"))
+
+
+def test_a_shipped_scenario_allows_no_loss_for_a_users_model() -> None:
+    decisions = allowed_decisions(manifest_profile(OWN), load_scenario("congested").of_model("tiny"))
+    assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
+
+
+@pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
+def test_it_binds_an_episodes_client_and_the_fallback(allowance: Allowance, variant: str) -> None:
+    device = start_device(allowance, asks=True, fallback=lambda _: INT8)
+    device.handle(submit(1, 1.0))
+    (run,) = runs(device.handle(received(Decided(request_id=1, decision=INT8), at_s=1.001)))
+    assert run.variant == variant
+    assert device.node.counters["loss_not_allowed"] == (2 if variant == "fp32" else 0)
+
+
+@pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
+def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
+    device = start_device(allowance, fallback=lambda _: decision((0, 3)))
+    device.handle(submit(1, 1.0, deadline_s=0.5))
+    (run,) = runs(pass_time(device, 1.0, 1.45))
+    assert (run.variant, device.node.counters["overdue"]) == (variant, 1)
+
+
+@pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
+def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
+    """The device would also replace its decisions, but it could then no longer offload."""
+    bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]))
+    loader = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance))
+    for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0)):
+        device = start_device(allowance, policy=policy, upstream=False)
+        (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
+        assert run.variant == variant
+    assert not device.node.counters["fallbacks"]
+
+
+@pytest.mark.parametrize("setting", ['allow_lossy=["int9"]', "max_changed_answers=5"])
+def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
+    with pytest.raises(InvalidConfig):
+        scenario_of([f"workload.{setting}"])
+
+
+def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
+    task = manifest_profile(replace(OWN, models=("small", "large")))
+    with pytest.raises(InvalidConfig, match="cannot limit a task"):
+        allowed_decisions(task, scenario_of(["workload.max_changed_answers=0"]))
+    assert {each.variant for each in allowed_decisions(task, scenario_of([]))} == {"fp32"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_allowed"),
+    [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "workload.max_changed_answers=0.001"], False)],
+)
+def test_the_switch_for_confident_exits_allows_only_those_and_keeps_to_a_share(settings: list[str], is_allowed: bool) -> None:
+    profile = manifest_profile(OWN)
+    variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
+    decisions = generalist_for(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
+    assert any(each.early_exit for each in decisions) == is_allowed
+    assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
+
+
+def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    generalist_for(manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
+    (warning,) = caplog.messages
+    assert "'pruned'" in warning
+
+
+def test_no_frame_is_skipped_and_no_answer_reused_by_default() -> None:
+    topology = scenario_of([]).topology
+    assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (None, None, None)
+
+
+@pytest.mark.usefixtures("digits_model")
+def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(founding, "run_first_machine", lambda *_: None)
+    monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
+    releases = ReleaseFolder(tmp_path)
+    changes = [("max_changed_answers=0", {"fp32"}), ('allow_lossy=["int8"]', {"fp32", "int8"})]
+    for number, (setting, variants) in enumerate(changes, 1):
+        done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", f"workload.{setting}"])
+        assert done.exit_code == 0, done.exception
+        release = releases.read(number).release
+        decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
+        assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
+    assert node_config(tmp_path / "node", read_machine(tmp_path / "node"), read_description(tmp_path)).allowance == Allowance(0, ("int8",))
+
+
+@pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
+def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
+    wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]), "greedy")
+    policy = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance)).load("greedy", pack_policy(wide)[1], OWN, 2.0)
+    device = start_device(allowance, policy=policy, upstream=False)
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
+    assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)
+
+
+@pytest.mark.parametrize("changes", [{"dataset": "/home/ada/photos"}, {"models": ("small", "large")}])
+def test_models_that_an_earlier_drlctl_trained_or_combined_are_exact(changes: dict[str, object]) -> None:
+    shipped = replace(OWN, lossy_choices=None)
+    assert Allowance().allows(shipped, INT8)
+    assert not Allowance().allows(replace(shipped, **changes), INT8)
+
+
+def test_the_earlier_profile_of_a_task_has_no_choice_that_its_device_refuses() -> None:
+    scenario = scenario_of(['techniques.picture_codecs=["webp30"]'])
+    profile = make_task_profile(scenario)
+    assert profile.evidence is None
+    assert {choice.codec for choice in allowed_decisions(profile, scenario)} == {"identity"}

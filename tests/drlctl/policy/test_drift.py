@@ -1,0 +1,202 @@
+"""Tests of drift: it is noticed, the corrected rule decides, and it ends."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.page.explanation import explain
+from drlctl.controller.page.snapshot import snapshot
+from drlctl.controller.roster import Sender
+from drlctl.controller.supervisor import SILENT_S, Supervisor
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.envs.cost.ranges import LinkRange
+from drlctl.policy.drift import DriftWatch, link_times
+from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
+from drlctl.runtime.profiling.profile import Cores
+from tests.drlctl.world import World, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
+from tests.envs.profiles import make_observation
+
+
+def beyond(supervisor: Supervisor, name: str = "device") -> dict[str, float]:
+    return {drift.part: drift.ratio for drift in supervisor.drift[name] if drift.is_beyond_limit}
+
+
+@pytest.mark.parametrize(("rate", "times"), [(1e4, (0.03, 0.12)), (2e5, (0.025, 0.025)), (1e7, (0.021, 0.0201))])
+def test_a_link_is_compared_with_the_nearest_rate_of_its_training(rate: float, times: tuple[float, float]) -> None:
+    link = LinkView(rate_bytes_per_s=rate, delay_s=0.01, outstanding_bytes=0, age_s=0)
+    assert link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000, 0.3) == pytest.approx(times)
+
+
+def test_the_cost_of_a_request_uses_the_expected_error() -> None:
+    ended, model = replace(supervised()[1].run(0.25)[0], latency_s=0.05, energy_joules=0.1), true_model()
+    error = model.expected_error[model.find(ended.decision)]
+    assert RequestComparer(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
+    assert RequestComparer(model).cost(replace(ended, correct=False), by_label=True) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2)
+    assert RequestComparer(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
+
+
+@pytest.mark.parametrize(("factor", "ratio"), [(0.5, 0.5), (1.0, 1.0), (3.0, 1.0), (6.0, 2.0)])
+def test_any_time_between_all_threads_and_one_is_as_expected(factor: float, ratio: float) -> None:
+    model = replace(true_model(), tier_cores=(Cores(4, 3.0),) * 3)
+    index = next(index for index, each in enumerate(model.decisions) if each.cuts[0] == model.exit_ends[each.exit])
+    decision = model.decisions[index]
+    ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(factor * model.device_s[index], 0.0, 0.0))
+    expected_s, measured_s = RequestComparer(model).times(make_observation(), ended)["device"]
+    assert measured_s / expected_s == pytest.approx(ratio)
+
+
+def test_on_the_direct_route_the_cloud_is_compared_with_the_edge_that_the_policy_saw() -> None:
+    model = true_model()
+    index = next(index for index, each in enumerate(model.decisions) if each.cuts == (0, model.exit_ends[each.exit]))
+    decision = replace(model.decisions[index], cuts=(0, 0))
+    ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(0.0, 0.0, model.edge_s[index]))
+    seen = make_observation(cloud__reachable=False)
+    device, edge, cloud = seen.nodes
+    times = RequestComparer(model).times(replace(seen, nodes=(device, replace(edge, time_factor=0.25), cloud)), ended)
+    assert "edge" not in times
+    assert times["cloud"].measured_s / times["cloud"].expected_s == pytest.approx(4.0)
+
+
+def test_small_and_short_changes_are_no_drift() -> None:
+    _, world = supervised()
+    world.slowdowns = {"edge": 1.5, "uplink": 1.5}
+    ended = world.run(5)
+    world.slowdowns = {"uplink": 10}
+    ended += world.run(1)
+    world.slowdowns = {}
+    assert {each.decided_by for each in ended + world.run(5)} == {"policy"}
+
+
+def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pytest.LogCaptureFixture) -> None:
+    supervisor, world = supervised()
+    other = device_of(supervisor, b"second")
+    world.run(5)
+    world.slowdowns = {"uplink": 10}
+    world.run(3)
+    assert beyond(supervisor).keys() == {"uplink"}
+    assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
+    assert {each.decided_by for each in world.run(1)} == {"fallback"}
+    assert {each.decided_by for each in other.run(3)} == {"policy"}
+    assert not beyond(supervisor, "device (2)")
+    world.slowdowns = {}
+    assert world.run(3)[-1].decided_by == "policy"
+    supervisor.tick(world.now_s + SILENT_S + 1)
+    assert not supervisor.drift
+
+
+def after_varied_training() -> tuple[Supervisor, World]:
+    supervisor = Supervisor(released(rule_bundle(build_catalogue_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
+    return supervisor, device_of(supervisor, b"first")
+
+
+@pytest.mark.parametrize("slowdown", [0.01, 10, 1000])
+def test_after_varied_training_no_link_is_drift(slowdown: float) -> None:
+    _, world = after_varied_training()
+    ended = world.run(2)
+    world.slowdowns = {"uplink": slowdown}
+    assert {each.decided_by for each in ended + world.run(8)} == {"policy"}
+
+
+def test_far_more_requests_than_in_training_are_drift() -> None:
+    """20 requests a second, where the heaviest bursts of the training had 5."""
+    supervisor = Supervisor(released(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
+    world = device_of(supervisor, b"first")
+    assert world.run(6)[-1].decided_by == "fallback"
+    assert beyond(supervisor) == {"load": pytest.approx(0.25, rel=0.1)}
+
+
+def test_the_drift_of_a_lost_link_is_forgotten() -> None:
+    supervisor, world = supervised()
+    world.slowdowns = {"uplink": 10}
+    world.run(3)
+    assert beyond(supervisor)
+    world.tiers = ("device",)
+    world.run(5)
+    assert not beyond(supervisor)
+
+
+def test_without_a_limit_drift_is_only_reported() -> None:
+    supervisor, world = supervised(1e9)
+    world.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in world.run(5)} == {"policy"}
+    assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 20)])
+def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery_s: float) -> None:
+    """At 1000 it never answers, so the device gets no times of it."""
+    supervisor, world = supervised()
+    assert share_on("edge", world.run(5)) == 1
+    world.slowdowns = {"edge": slowdown}
+    world.run(5)
+    later = world.run(10)
+    assert "edge" in beyond(supervisor)
+    assert share_on("edge", later) < 0.05
+    assert sum(each.status != "ok" for each in later) <= (2 if slowdown == 1000 else 0)
+    world.slowdowns = {}
+    world.run(recovery_s)
+    assert not beyond(supervisor)
+    assert share_on("edge", world.run(1)) == 1
+
+
+def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
+    """A bundle of an emulated scenario meets real machines."""
+    supervisor, world = supervised()
+    world.slowdowns = {"device": 0.02, "edge": 0.3, "uplink": 0.01}
+    assert share_on("edge", world.run(1)) == 1
+    world.run(15)
+    assert beyond(supervisor)["device"] == pytest.approx(0.02)
+    assert share_on("device", world.run(5)) > 0.9
+
+
+def test_drift_is_reported_but_does_not_displace_a_rule() -> None:
+    supervisor = Supervisor(released(rule_bundle(), chooser="greedy"), Metrics(lambda: True))
+    world = device_of(supervisor, b"first")
+    world.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in world.run(5)} == {"policy"}
+    assert "edge" in beyond(supervisor)
+
+
+def test_the_requests_for_another_model_are_no_drift_of_the_load() -> None:
+    for model, parts in (("digits-cnn", {"load"}), ("other", set())):
+        watch = DriftWatch(replace(true_model(), shortest_gap_s=1.0))
+        origins = (DecisionOrigin(observation=make_observation(model=model), reason="policy"),) * 30
+        for at_s in range(10):
+            watch.read(DeviceReport(name="d", emulated=False, nodes=(), links=(), ended=(), origins=origins), at_s)
+        assert watch.beyond == parts
+
+
+ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.0, 5e-324, 0.01, 1e6])
+
+
+@pytest.mark.slow
+@settings(max_examples=40)
+@given(ANY, ANY, AMOUNT, AMOUNT, st.sampled_from([0, 1, 2**64 - 1]), st.sampled_from(["ok", "deadline"]), st.booleans())
+def test_no_report_breaks_the_controller_or_its_page(
+    rate: float, delay_s: float, busy_s: float, deadline_s: float, count: int, status: str, is_known: bool
+) -> None:
+    supervisor, world = supervised()
+    usual = world.run(0.25)[0]
+    decision = usual.decision if is_known else replace(usual.decision, exit=count, cuts=(count, count))
+    ended = replace(usual, decision=decision, status=status, exit=count, latency_s=busy_s, deadline_s=deadline_s, busy_s=(busy_s,) * 3)
+    link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)
+    report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
+    seen = replace(make_observation(file_bytes=count), request_id=ended.request_id, links=(link, link), deadline_s=delay_s)
+    report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", digest=rule_bundle().manifest.digest, turn=count),))
+    drift = Drift(part="edge", expected_s=1e6, measured_s=max(busy_s, 1e-9), is_beyond_limit=True)
+    report = replace(report, drift=(drift,))
+    supervisor.offer(released(rule_bundle(made_at="2021")))
+    for at_s in range(1, 25):
+        supervisor.read(Sender(b"first"), report, at_s)
+    json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
+    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)])
+    assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "policy"

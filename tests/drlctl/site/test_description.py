@@ -1,0 +1,468 @@
+"""A site's description: its text, each of its keys, and its way through releases."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from functools import reduce
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import tomli_w
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from msgspec import NODEFAULT, inspect, to_builtins
+from msgspec.structs import replace
+from PIL import Image
+
+from drlctl.agents.learned.bundle import Bundle
+from drlctl.controller.candidate import LoadedRelease
+from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
+from drlctl.experiments.studies.fit.run import TrainedVersion
+from drlctl.operate.founding import plan_release, prepare_site, read_change
+from drlctl.operate.joined_node import node_config
+from drlctl.operate.publishing import change_description, publish
+from drlctl.operate.releasing import release_trained
+from drlctl.policy.generalist import make_general_policy, measure_reference
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
+from drlctl.runtime.artifacts.release import Release
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
+from drlctl.runtime.messages import TIERS, Membership, RolloutView, Tier
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_own
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.site.description import (
+    apply_settings,
+    list_values,
+    parse_description,
+    read_description,
+    read_fit_settings,
+    read_site_scenario,
+)
+from drlctl.site.machine import Machine
+from drlctl.site.releases import ReleaseFolder, RolloutState, order_rollback
+from tests.drlctl.conftest import RunHere
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("description")]
+
+
+@pytest.fixture(scope="module")
+def versions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
+    """The folders of two versions of the model `net`, which tells colours apart."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DRLCTL_MODELS", str(tmp_path_factory.mktemp("models")))
+        pictures = tmp_path_factory.mktemp("pictures")
+        noise = np.random.default_rng(0).integers(0, 100, (3, 45, 16, 16, 3))
+        for colour, number in np.ndindex(3, 45):
+            (pictures / str(colour)).mkdir(exist_ok=True)
+            Image.fromarray((noise[colour, number] + 150 * EYE[colour]).astype(np.uint8)).save(pictures / str(colour) / f"{number}.png")
+        folders = []
+        for gain in (1, 2):
+            folder = tmp_path_factory.mktemp("version")
+            file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=gain * EYE)
+            options = ModelOptions(data=str(pictures), variants=("fp32",), settings=Settings(**PLAIN))
+            folders.append(shutil.copytree(build_own(add_spec(str(file), options)), folder / "built"))
+        yield folders
+
+
+@pytest.fixture(autouse=True)
+def measuring_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Time the codecs of each model only once, so that policies are quick to make and can be compared."""
+    known: dict[object, Profile] = {}
+
+    def measure(model_dir: Path, codecs: list[str]) -> Profile:
+        key = ((model_dir / MANIFEST_NAME).read_bytes(), *codecs)
+        if key not in known:
+            known[key] = reference_profile(model_dir, codecs)
+        return known[key]
+
+    monkeypatch.setattr("drlctl.policy.generalist.reference_profile", measure)
+
+
+def found_site(folder: Path, model_dir: Path) -> Path:
+    prepare_site(folder, hosts=["hub"])
+    publish(folder, [model_dir])
+    carry_out(folder)
+    return folder
+
+
+@pytest.fixture
+def site(tmp_path: Path, versions: list[Path]) -> Path:
+    return found_site(tmp_path / "site", versions[0])
+
+
+def carry_out(site: Path, *, passes_trial: bool = True) -> None:
+    """Leave the state that a controller leaves when it is done with the last order."""
+    folder = ReleaseFolder(site)
+    state = folder.state()
+    number, mode = folder.coming()
+    present = state.view.present
+    earlier = state.earlier
+    if number not in (0, present) and (passes_trial or mode != "trial"):
+        earlier = earlier[:-1] if mode == "back" else tuple(filter(None, (*earlier, present)))
+        present = number
+    order = folder.last_order()
+    assert order is not None
+    folder.save(RolloutState(order_id=order.id, earlier=earlier, view=RolloutView(present=present)))
+
+
+def configure(tier: Tier, description: str) -> NodeConfig:
+    machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="one", tier=tier))
+    return node_config(Path("machine"), machine, description)
+
+
+def read_policy(site: Path, release: Release | None = None) -> ModelPolicy:
+    folder = ReleaseFolder(site)
+    return folder.policy(release or folder.read(folder.coming()[0] or folder.present()).release, "net")
+
+
+def train(policy: ModelPolicy, kappa: float) -> ModelPolicy:
+    """A policy that counts as trained, and that `kappa` tells from others."""
+    manifest = policy.bundle.manifest
+    arrays = policy.bundle.arrays | {"kappa": np.full_like(policy.bundle.arrays["kappa"], kappa)}
+    return ModelPolicy(Bundle(manifest=replace(manifest, provenance=replace(manifest.provenance, timesteps=1000)), arrays=arrays))
+
+
+def release_fitted(site: Path, model_dir: Path) -> None:
+    """The last step of `drlctl fit --release`."""
+    folder = ReleaseFolder(site)
+    old = folder.read(folder.present()).release.versions["net"]
+    better: Any = SimpleNamespace(is_better=True)
+    release_trained(
+        site,
+        TrainedVersion(model="net", version=load_manifest(model_dir).version, old_version=old, folder=str(model_dir), comparison=better),
+    )
+
+
+# ---------------------------------------------------------------- the text
+
+
+@pytest.mark.parametrize("name", shipped_scenarios())
+def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(name: str, tmp_path: Path) -> None:
+    scenario = load_scenario(name)
+    text = change_description("", scenario, [])
+    (tmp_path / "site.toml").write_text(text)
+    assert parse_description(text) == load_scenario(tmp_path / "site.toml") == scenario
+    for tier in TIERS:
+        topology = configure(tier, text).topology
+        assert (topology.tier(tier), topology.links) == (scenario.topology.tier(tier), scenario.topology.links)
+
+
+@pytest.mark.parametrize(
+    ("changes", "kept"),
+    [
+        (["edge.cores=2", "edge.cores=3"], ["edge.cores=3"]),
+        (["edge.cores=2", "cloud.cores=3", "edge="], ["cloud.cores=3"]),
+        (["cloud_uplink.emulated=false", "cloud_uplink.emulated="], []),
+        (["hedge=false", "hedge=true"], []),
+        (["radio=wifi", "radio=lte"], ['radio="lte"']),
+        (["edge.batching={max_batch=2}", "edge.batching={max_hold_s=0.1}"], ["edge.batching.max_batch=2", "edge.batching.max_hold_s=0.1"]),
+    ],
+)
+def test_the_text_has_only_what_differs_from_the_defaults(changes: list[str], kept: list[str]) -> None:
+    text = reduce(apply_settings, [[f"topology.{change}"] for change in changes], "")
+    assert [f"{key}={value}".removeprefix("topology.") for key, value in list_values(text).items()] == ['extends="local"', *kept]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        "",
+        "=",
+        "workload.max_sim=",
+        "topology.edge.cores=-1",
+        "extends=congested",
+        "model=digits-cnn",
+        "fit.data.source=/etc",
+        "fit.data.source=dataset:os:system",
+        "topology.wan={emulated=false, delay_s=1}",
+        "topology.edges.fast.time_factor=0.5",
+    ],
+)
+def test_a_refused_change_leaves_the_description(site: Path, wrong: str) -> None:
+    before = read_description(site)
+    with pytest.raises(InvalidConfig):
+        publish(site, settings=["workload.max_similarity=0", wrong])
+    assert read_description(site) == before
+
+
+@pytest.mark.parametrize(
+    "text", ['topology.uplink.rate = { kind = "trace", path = "/etc/passwd" }', 'extends = "/etc/passwd"', "[", "a = 1"]
+)
+def test_a_machine_refuses_a_hostile_description(text: str) -> None:
+    with pytest.raises(InvalidConfig):
+        configure("device", text)
+
+
+def test_a_release_allows_no_code_and_no_data_on_a_machine() -> None:
+    text = 'model = "os:system"\nprofile = "/etc/passwd"\nworkload.arrivals = "/etc/passwd"\nfit.data.source = "/etc"'
+    assert configure("device", text) == configure("device", "")
+
+
+@pytest.mark.parametrize(
+    ("setting", "restarted"),
+    [
+        ("topology.edge.cores=3", ["edge"]),
+        ("topology.radio=wifi", ["device"]),
+        ("workload.max_similarity=0", ["device"]),
+        ("site.discovery=true", ["device", "edge"]),
+        ("objective.miss=9", []),
+    ],
+)
+def test_only_the_nodes_that_read_a_setting_start_again(setting: str, restarted: list[Tier]) -> None:
+    assert [tier for tier in TIERS if configure(tier, apply_settings("", [setting])) != configure(tier, "")] == restarted
+
+
+# ---------------------------------------------------------------- each key
+
+VALUES: dict[str, Any] = {
+    "tenants": [{"name": "gold"}, {"name": "rest"}],
+    "providers": ["cpu"],
+    "allow_lossy": ["int8"],
+    "codecs": ["identity", "fp16"],
+    "picture_codecs": ["jpeg50"],
+    "traces_url": "http://hub:4318",
+    "queue_factors": [2, 2, 2],
+    "max_similarity": 0,
+}
+"""For the keys whose type does not tell a valid value."""
+READ_BY_COMMANDS = ("name", "description", "training", "evaluation", "fit", "job")
+
+
+def list_trials(kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
+    """Each key below a type, with a value that is not its default, and the settings without which its table is incomplete."""
+    match kind:
+        case inspect.Metadata():
+            yield from list_trials(kind.type, key, default, needed)
+        case inspect.UnionType():
+            for member in kind.types:
+                yield from list_trials(member, key, default, needed)
+        case inspect.DictType():
+            yield from list_trials(kind.value_type, f"{key}.one", None, needed)
+        case inspect.StructType():
+            if kind.tag:
+                needed += (f"{key}.{kind.tag_field}={kind.tag}",)
+            needed += tuple(f"{key}.{field.name}=1" for field in kind.fields if field.required and key)
+            for field in kind.fields:
+                yield from list_trials(field.type, f"{key}.{field.name}".lstrip("."), getattr(default, field.name, field.default), needed)
+        case inspect.NoneType():
+            return
+        case _:
+            yield key, VALUES.get(key.rpartition(".")[2], choose_value(kind, None if default is NODEFAULT else default)), needed
+
+
+def choose_value(kind: Any, default: Any) -> Any:
+    match kind:
+        case inspect.BoolType():
+            return not default
+        case inspect.IntType():
+            return (default or 1) + (-1 if default and default == kind.le else 1)
+        case inspect.FloatType():
+            return min(1.25 * (default or 0.5), 0.9 * (kind.le or np.inf))
+        case inspect.LiteralType():
+            return next((value for value in kind.values if value != default), default)
+        case inspect.VarTupleType():
+            return [choose_value(kind.item_type, None)]
+    return "other"
+
+
+def look_up(config: Any, key: str) -> Any:
+    found = reduce(lambda table, name: (table or {}).get(name), key.split("."), to_builtins(config))
+    return json.loads(json.dumps(found))
+
+
+def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> None:
+    usual = read_site_scenario(site)
+    usual = replace(usual, workload=replace(usual.workload, max_changed_answers=1))
+    first, _ = publish(site, description=usual)
+    usual_costs = read_policy(site).cost_model
+    reference = measure_reference(versions[0], usual)
+    accepted = set()
+    for key, value, needed in list_trials(inspect.type_info(Scenario), default=usual):
+        try:
+            release, _ = publish(site, description=usual, settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)])
+        except InvalidConfig:
+            continue
+        accepted.add(key)
+        scenario = read_site_scenario(site)
+        given = look_up(scenario, key)
+        assert given == value or key.endswith("tenants"), key
+        table, _, rest = key.partition(".")
+        costs = read_policy(site, release).cost_model
+        if table == "topology":
+            tier: Any = {"edge": "edge", "edges": "edge", "wan": "edge", "cloud": "cloud"}.get(rest.partition(".")[0], "device")
+            assert look_up(configure(tier, release.description), key) == given, key
+            fresh = make_general_policy(reference, scenario).cost_model
+            assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
+        elif key == "site.max_drift":
+            assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).ref().max_drift == value
+        elif table in ("workload", "site") or key in ("fit.data.private", "techniques.early_exit"):
+            assert configure("device", release.description) != configure("device", first.description), key
+        elif table == "techniques":
+            assert value[-1] in {decision.codec for decision in costs.decisions}, key
+        elif table not in READ_BY_COMMANDS:
+            assert look_up(costs, key) == value != look_up(usual_costs, key), key
+    assert accepted >= {
+        "objective.miss",
+        "topology.uplink.rate.sigma",
+        "topology.device.filter.threshold",
+        "site.traces_url",
+        "fit.rounds",
+        "topology.edge.tenancy.tenants",
+    }
+    assert not accepted & {"profile", "workload.arrivals", "topology.uplink.rate.path", "fit.folder", "workload.rate_per_s"}
+
+
+# ---------------------------------------------------------------- releases
+
+
+def test_the_owner_prints_edits_releases_and_rolls_back_the_description(site: Path, run_here: RunHere) -> None:
+    def run(*arguments: str) -> Any:
+        return run_here(*arguments, "--no-wait", "--site", str(site), cwd=site)
+
+    printed = run("release", "--describe").stdout
+    assert printed == 'extends = "local"\nmodel = "net"\n'
+    (site / "site.toml").write_text(f"{printed}[objective]\nmiss = 5\n[fit]\nrounds = 20\n")
+    with pytest.raises(InvalidInput, match="drlctl release SCENARIO"):
+        plan_release(site, read_change([str(site / "site.toml")], []), None, print, print)
+    assert "objective.miss: default -> 5.0" in run("release", "site.toml").stderr
+    assert read_fit_settings(site) == ["fit.rounds=20"]
+    carry_out(site)
+    assert "objective.miss: 5.0 -> default" in run("rollback").stderr
+    assert run("release", "--describe").stdout == printed
+    (site / "site.toml").write_text(printed.replace("net", "another"))
+    assert "but the site net" in run("release", "site.toml").stderr
+
+
+@pytest.mark.parametrize(
+    ("setting", "mode"),
+    [("workload.max_similarity=0", "direct"), ("workload.max_changed_answers=0", "direct"), ("queue_factors=[1,1,1]", "trial")],
+)
+def test_a_limit_has_no_trial_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
+    assert publish(site, settings=[setting])[1].mode == mode
+
+
+def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(site: Path, versions: list[Path]) -> None:
+    policy = train(read_policy(site), 7)
+    publish(site, settings=["objective.miss=5"])
+    told: list[str] = []
+    metered = policy.change_costs(objective=replace(policy.cost_model.objective, uplink_per_byte=1))
+    publish(site, policies=[metered], mode="direct", tell=told.append)
+    publish(site, [versions[1]], mode="direct", tell=told.append)
+    objective = read_policy(site).cost_model.objective
+    assert (objective.miss, objective.uplink_per_byte) == (5, 1)
+    for line, words in zip(told, ("made for other weights", "uplink_per_byte: default -> 1", "follows this change"), strict=True):
+        assert words in line
+
+
+def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions: list[Path]) -> None:
+    publish(site, settings=["workload.max_similarity=0.5"], tell=print)
+    carry_out(site)
+    assert read_policy(site).cost_model.similarity
+    release_fitted(site, versions[1])
+    costs = read_policy(site).cost_model
+    assert costs.model_version == load_manifest(versions[1]).version
+    assert max(costs.similarity) <= 0.5
+
+
+def test_a_share_is_refused_if_a_model_that_stays_cannot_keep_it(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = ReleaseFolder.manifest
+    monkeypatch.setattr(ReleaseFolder, "manifest", lambda *given: replace(read(*given), models=("small",)))
+    with pytest.raises(InvalidConfig, match="cannot limit a task"):
+        publish(site, settings=["workload.max_changed_answers=0.1"])
+
+
+CHOICES = {
+    "workload.max_similarity": [0.0],
+    "workload.max_changed_answers": [0.0, 0.5],
+    "objective.uplink_per_byte": [1.0, 2.0],
+    "topology.compute_power.busy_watts": [50.0],
+    "topology.edge.cores": [2, 3],
+    "training.timesteps": [500],
+    "fit.rounds": [3, 20],
+}
+CHANGES = st.sampled_from([(key, value) for key, values in CHOICES.items() for value in values])
+
+
+class Owner(RuleBasedStateMachine):
+    """Gives orders, while the controller carries them out or is away.  `wanted` has the settings, and the kappa of a trained policy."""
+
+    def __init__(self, folder: Path, versions: list[Path]) -> None:
+        super().__init__()
+        self.site = found_site(folder, versions[0])
+        self.folder = ReleaseFolder(self.site)
+        self.versions = versions
+        self.wanted: dict[str, Any] = {}
+        self.by_release = {1: {}}
+
+    @rule(change=CHANGES)
+    def set_or_reset(self, change: tuple[str, Any]) -> None:
+        key, value = change
+        if self.wanted.pop(key, None) != value:
+            self.wanted[key] = value
+        publish(self.site, settings=[f"{key}={self.wanted.get(key, '')}"])
+
+    @rule(changes=st.lists(CHANGES, max_size=1))
+    def start_again(self, changes: list[tuple[str, Any]]) -> None:
+        release = plan_release(self.site, read_change(["net"], [f"{key}={value}" for key, value in changes]), None, print, print)
+        prepare_site(self.site)
+        if release is not None:
+            release()
+        self.wanted.update(changes)
+
+    @rule(index=st.integers(0, 1))
+    def release_model(self, index: int) -> None:
+        publish(self.site, [self.versions[index]], mode="direct")
+
+    @rule(index=st.integers(0, 1))
+    def release_from_fit(self, index: int) -> None:
+        try:
+            release_fitted(self.site, self.versions[index])
+        except InvalidRelease:
+            assert self.folder.coming()[0], "only an order on its way is a reason to refuse"
+
+    @precondition(lambda self: self.folder.coming()[1] != "trial")
+    @rule(kappa=st.integers(2, 9))
+    def release_policy(self, kappa: int) -> None:
+        publish(self.site, policies=[train(read_policy(self.site), kappa)], mode="direct")
+        self.wanted["kappa"] = kappa
+
+    @precondition(lambda self: self.folder.state().earlier or self.folder.coming()[0])
+    @rule()
+    def roll_back(self) -> None:
+        self.wanted = dict(self.by_release[order_rollback(self.site)[0].number])
+
+    @rule(passes_trial=st.booleans())
+    def let_the_controller_work(self, passes_trial: bool) -> None:
+        carry_out(self.site, passes_trial=passes_trial)
+
+    @invariant()
+    def nothing_is_lost(self) -> None:
+        wanted = dict(self.wanted)
+        self.by_release.setdefault(self.folder.numbers()[-1], dict(wanted))
+        policy = read_policy(self.site)
+        if "kappa" in wanted:
+            assert policy.bundle.arrays["kappa"] == wanted.pop("kappa")
+        text = read_description(self.site)
+        assert {key: json.loads(value) for key, value in list_values(text).items()} == {"extends": "local", "model": "net", **wanted}
+        assert policy.cost_model.objective.uplink_per_byte == wanted.get("objective.uplink_per_byte", 0)
+        assert policy.cost_model.compute_power.busy_watts == wanted.get("topology.compute_power.busy_watts", 7.3)
+        assert any(policy.cost_model.uplink_bytes) == ("workload.max_similarity" not in wanted)
+        assert configure("device", text).max_similarity == wanted.get("workload.max_similarity", 1)
+        assert configure("edge", text).topology.edge.cores == wanted.get("topology.edge.cores")
+
+
+def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_factory: pytest.TempPathFactory) -> None:
+    limits = settings(max_examples=12, stateful_step_count=20, deadline=None)
+    run_state_machine_as_test(lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits)

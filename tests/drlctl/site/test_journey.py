@@ -1,0 +1,123 @@
+"""The journey of docs/how-to/train-for-a-site.md, on a site of `drlctl init` and two devices that have joined, without a cloud."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import gymnasium
+import pytest
+
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.client.client import Client
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.records import read_records
+from drlctl.operate.founding import new_token
+from drlctl.site.releases import ReleaseFolder
+from drlctl.workflows.training.measured_site import read_timelines
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import until
+from tests.drlctl.site.test_site import LIMIT_S, SEVEN, computes, free_address, running
+
+SETTINGS = (
+    "objective.error=7",
+    "workload.max_changed_answers=0",
+    "queue_factors=[1,1,1]",
+    "topology.decision_budget_s=1",
+    "topology.peer_timeout_s=5",
+    "evaluation.max_repeats=0",
+)
+DEADLINE_S = 9.0
+
+
+@pytest.fixture
+def clients(digits_model: Path, tmp_path: Path) -> Iterator[list[Client]]:
+    """An application on each device of the site in `tmp_path/site`."""
+    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+    addresses = {name: free_address() for name in ("Door.local", "pi")}
+    with contextlib.ExitStack() as stack:
+        init = stack.enter_context(running(tmp_path, "init", "digits-cnn", *own, *(f"--set={setting}" for setting in SETTINGS)))
+        assert any(line.startswith("drlctl join ") for line in init.stdout or ()), (tmp_path / "log").read_text()
+        token, _ = new_token(tmp_path / "site", "device", 600.0, max_uses=2)
+        for name, address in addresses.items():
+            stack.enter_context(running(tmp_path / name, "join", token, "--name", name, "--listen", address, "--http", ""))
+        found = [stack.enter_context(Client(address)) for address in addresses.values()]
+        until(lambda: all(computes(client, "fp32 x2 d2-e7") for client in found), LIMIT_S)
+        yield found
+
+
+def play_with_a_late_agent(site: Path) -> None:
+    """An agent that is far too late once still decides that request, and `info` has the wait."""
+    with gymnasium.make("drlctl/OffloadLive-v0", site=site, device="pi") as env:
+        late = env.reset(seed=3)[1]["request_id"]
+        threading.Event().wait(1.2)
+        infos = [env.step(0)[4] for _ in range(10)]
+    assert infos[0]["waited_s"] >= 1.2
+    outcomes = [outcome for info in infos for outcome in info["outcomes"] if outcome.request_id == late]
+    assert [(one.decided_by, one.decision) for one in outcomes] == [("client", infos[0]["decision"])]
+
+
+def ask_until(stop: threading.Event, client: Client) -> int:
+    """The number of requests, all of which were answered."""
+    num_requests = 0
+    while not stop.wait(0.05):
+        assert client.infer(SEVEN, deadline_s=DEADLINE_S).answer == "7"
+        num_requests += 1
+    return num_requests
+
+
+def count_recorded(site: Path) -> list[int]:
+    return [len(device.requests) for device in read_timelines(site)]
+
+
+@pytest.mark.timed
+def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(line: str) -> str:
+        done = run_here(*line.split(), cwd=tmp_path, env={"DRLCTL_SITE": str(site)})
+        assert done.returncode == 0, done.stderr + done.stdout
+        return done.stdout
+
+    site = tmp_path / "site"
+    profile = json.loads(run("profile --site --out measured --json"))["profile"]
+    assert not profile["has_cloud"]
+    assert [len(dict(stage_percents)["int8"]) for *_, stage_percents in profile["speeds"]] == [7] * 3
+    run("evaluate measured/scenario.toml --simulated --episodes 2 --requests 10 --policy greedy")
+    play_with_a_late_agent(site)
+    assert not count_recorded(site)
+    for _ in range(60):
+        for client in clients:
+            client.infer(SEVEN, deadline_s=DEADLINE_S)
+    until(lambda: count_recorded(site) == [60, 60])
+
+    monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)  # a trial takes a minute, and has its own tests
+    run("train --site --model digits-cnn -n 512 --release --out own")
+    world = load_scenario(tmp_path / "own/scenario.toml")
+    assert (world.topology.num_devices, world.workload.deadline_s, world.objective.error) == (2, DEADLINE_S, 7)
+    releases = ReleaseFolder(site)
+    assert releases.coming() == (2, "trial")
+    assert releases.bundle(releases.read(2).release, "digits-cnn").manifest == load_bundle(tmp_path / "own/bundle").manifest
+    (kept,) = json.loads(run("evaluate --simulated --bundle own/bundle --episodes 2 --requests 10 --policy greedy --json"))
+    assert kept["num_devices"] == 2
+    run("release --bundle own/bundle --no-trial")
+
+    stop = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        application = pool.submit(ask_until, stop, clients[1])
+        try:
+            report = run("evaluate --site --episodes 2 --seeds 1,2 --requests 10 --policy random --name it")
+        finally:
+            stop.set()
+    assert report.startswith("live, over the device alone: learned ")
+    assert report.index("live, over always offloading") < report.index("the simulator was off by") < report.index("edge-only")
+    assert "EMULATED" not in report
+    records = read_records(tmp_path / "runs/it/records.jsonl")
+    assert len({(one.policy, one.seed, one.device) for one in records}) * 10 == len(records) == 160
+    assert {one.link_bytes[0] > 0 for one in records if one.policy == "edge-only"} == {True}
+    assert {one.link_bytes[0] for one in records if one.policy == "device-only"} == {0}
+    assert {(one.decision.variant, one.decision.exit) for one in records if one.decision} == {("fp32", 2)}, "no loss is allowed"
+    assert sum(bool(one.correct) for one in records) > 120, "each input has its own label"
+    until(lambda: count_recorded(site) == [60, 60 + application.result()])

@@ -1,0 +1,84 @@
+"""A running site follows its description."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from drlctl.client.client import Client
+from drlctl.operate.publishing import publish
+from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+from drlctl.site.releases import order_rollback
+from tests.drlctl.processes import until
+from tests.drlctl.site.test_site import LIMIT_S, SEVEN, computes, free_address, running
+
+ON_EDGE, ON_DEVICE = "fp32 x2 d0-e7", "fp32 x2 d7-e7"
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_path: Path) -> None:
+    edge = tmp_path / "edge"
+    device = tmp_path / "device"
+    address = free_address()
+
+    def read_state() -> tuple[int, ...]:
+        """The device's release, and the cores of the edge."""
+        with contextlib.suppress(DrlctlError), Context() as context, Session(context, address) as session:
+            status = session.status()
+            return status.release.present, *(node.cores for node in status.telemetry[1:])
+        return ()
+
+    with contextlib.ExitStack() as stack:
+        own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+        init = stack.enter_context(running(edge, "init", "calm", "--set", "techniques.picture_codecs=[]", *own))
+        assert init.stdout is not None
+        token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        joined = stack.enter_context(running(device, "join", token, "--listen", address, "--http", "127.0.0.1:0"))
+        client = stack.enter_context(Client(address))
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)
+
+        publish(edge / "site", settings=["workload.max_similarity=0", "topology.edge.cores=3"])
+        until(lambda: read_state() == (2, 3), LIMIT_S)
+        until(lambda: computes(client, ON_DEVICE), LIMIT_S)
+        assert not computes(client, ON_EDGE)
+
+        publish(edge / "site", settings=["workload.max_similarity="])
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)
+        order_rollback(edge / "site")
+        until(lambda: read_state() == (2, 3), LIMIT_S)
+        assert (edge / "log").read_text().count("the node starts again") == 1
+
+        for process in (init, joined):
+            process.kill()
+            process.wait()
+        stack.enter_context(running(device, "join"))
+        until(lambda: computes(client, ON_DEVICE), LIMIT_S)
+        with pytest.raises(DrlctlError, match="similarity"):
+            client.infer(SEVEN, decision=ON_EDGE)
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_with_discovery_a_device_finds_its_edge_at_a_new_address_without_the_controller(tmp_path: Path) -> None:
+    pytest.importorskip("zeroconf", reason="needs the extra mdns")
+    edge = tmp_path / "edge"
+    address = free_address()
+    with contextlib.ExitStack() as stack:
+        own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", "site.discovery=true", *own))
+        assert init.stdout is not None
+        token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        stack.enter_context(running(tmp_path / "device", "join", token, "--listen", address, "--http", ""))
+        client = stack.enter_context(Client(address))
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)
+        init.terminate()
+        init.wait(LIMIT_S)
+        assert not computes(client, ON_EDGE)
+        (edge / "site" / "node").rename(edge / "machine")
+        stack.enter_context(running(edge, "join", "--listen", free_address()))
+        until(lambda: computes(client, ON_EDGE), LIMIT_S)

@@ -1,0 +1,159 @@
+"""A site of real processes on this host, made with the commands of docs/deploy.md."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from drlctl.client.client import Client
+from drlctl.runtime.errors import DrlctlError, PeerLost
+from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context, port_of
+from drlctl.site.machine import join, own_key
+from drlctl.site.tokens import Token
+from tests.drlctl.processes import ENVIRONMENT, run_cli, until
+
+SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
+LIMIT_S = 60.0
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"tcp://127.0.0.1:{listener.getsockname()[1]}"
+
+
+def environment(home: Path) -> dict[str, str]:
+    return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine")}
+
+
+@contextlib.contextmanager
+def running(home: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """A command on the machine with this home folder.  Its log is `home/log`."""
+    home.mkdir(exist_ok=True)
+    command = [sys.executable, "-m", "drlctl", *arguments]
+    with (
+        (home / "log").open("a") as log,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=ENVIRONMENT | environment(home)) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def computes(client: Client, decision: str) -> bool:
+    """Whether the device answers with this decision."""
+    try:
+        return client.infer(SEVEN, decision=decision, deadline_s=10.0).answer == "7"
+    except DrlctlError:
+        return False
+
+
+def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
+    """A user's file resnet.onnx keeps its ending as a model's name, so it is easy to name the zoo's network instead."""
+    with running(tmp_path, "init", "resnet") as init:
+        assert init.wait(LIMIT_S) != 0
+    assert "has random weights" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_of_this_site", [True, False])
+def test_an_unknown_token_does_not_wait_for_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_of_this_site: bool) -> None:
+    monkeypatch.setattr("drlctl.site.machine.ANSWER_S", 3600.0)
+    monkeypatch.setattr("drlctl.site.machine.GLANCE_S", 0.0)
+    monkeypatch.setattr("drlctl.runtime.transport.guard.HANDSHAKE_S", 0.0)
+    own = own_key(tmp_path / "site")
+    controller = bytes.fromhex((own if is_of_this_site else OwnKey(new_seed())).public)
+    with Context(str(tmp_path / "site" / "keys")) as context, contextlib.closing(context.router()) as router:
+        token = Token("device", controller, ("127.0.0.2", "127.0.0.1"), port_of(router.address), new_seed())
+        with pytest.raises(PeerLost, match=r"of 127\.0\.0\.1 is open, but no controller there knows this token"):
+            join(tmp_path / "machine", token, "pi")
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Path) -> None:
+    edge, cloud, device = (tmp_path / name for name in ("edge", "cloud", "device"))
+    address = free_address()
+    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+    with contextlib.ExitStack() as stack:
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--name", "box", *own))
+        assert init.stdout is not None
+        lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        for_device, for_cloud = next(lines), next(lines)
+        joining = ("join", for_device, "--name", "pi", "--listen", address, "--http", "")
+        first_start = stack.enter_context(running(device, *joining))
+        client = stack.enter_context(Client(address))
+        until(lambda: computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        stack.enter_context(running(cloud, "join", for_cloud, "--name", "big", "--listen", free_address()))
+        until(lambda: computes(client, "fp32 x2 d2-e5"), LIMIT_S)
+        status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
+        assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["pi", "box", "big"]
+        assert "refused a connection" not in (edge / "log").read_text()
+        assert "answer      7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
+        assert "ask on a device" in run_cli("infer", str(SEVEN), env=environment(edge)).stderr
+
+        thief = run_cli("join", for_device, env=environment(tmp_path / "thief"))
+        assert (thief.returncode, "was used by pi" in thief.stderr) == (65, True), thief.stderr
+
+        assert run_cli("remove", "pi", env=environment(edge)).returncode == 0
+        status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
+        assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["box", "big"]
+        until(lambda: "was removed" in (device / "log").read_text(), LIMIT_S)
+        until(lambda: not computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        first_start.kill()
+        first_start.wait()
+        token = json.loads(run_cli("token", "new", "--json", env=environment(edge)).stdout)["token"]
+        second_start = stack.enter_context(running(device, "join", token, *joining[2:]))
+        until(lambda: computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+
+        for process in (init, second_start):
+            process.kill()
+            process.wait()
+        stack.enter_context(running(device, "join"))
+        until(lambda: computes(client, "fp32 x2 d7-e7"), LIMIT_S)
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_a_device_of_a_site_takes_the_direct_route_to_the_cloud(tmp_path: Path) -> None:
+    edge, cloud, device = (tmp_path / name for name in ("edge", "cloud", "device"))
+    address = free_address()
+    own = (
+        "--listen",
+        free_address(),
+        "--node-listen",
+        free_address(),
+        "--http",
+        "127.0.0.1:0",
+        "--set",
+        "topology.cloud_uplink.emulated=false",
+    )
+    with contextlib.ExitStack() as stack:
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--name", "box", *own))
+        assert init.stdout is not None
+        lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        stack.enter_context(running(device, "join", next(lines), "--name", "pi", "--listen", address, "--http", ""))
+        stack.enter_context(running(cloud, "join", next(lines), "--name", "big", "--listen", free_address()))
+        client = stack.enter_context(Client(address))
+
+        def routes() -> set[tuple[str, str]]:
+            with contextlib.suppress(DrlctlError), Context() as context, Session(context, address) as session:
+                return {(route.edge, route.state) for route in session.status().routes}
+            return set()
+
+        until(lambda: routes() == {("box", "in use"), ("big", "in use")}, LIMIT_S)
+        init.terminate()
+        until(lambda: ("box", "does not answer") in routes(), LIMIT_S)
+        assert computes(client, "fp32 x2 d2-e2")
+        assert "refused" not in (cloud / "log").read_text()
