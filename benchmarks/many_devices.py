@@ -251,7 +251,7 @@ def main() -> None:
         measure(
             Steps(controller, read_token(site / "keys"), devices, options.period),
             devices,
-            lambda mode: release(site, second, way),
+            lambda mode: release(site, second, mode),
             options.stay,
         )
 
