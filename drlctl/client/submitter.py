@@ -74,7 +74,7 @@ class ServedModel(NamedTuple):
     manifest: Manifest
     emulated: bool
     deadline_s: float
-    """That of the site's description."""
+    """That of the site's description.  Each outcome tells if a release has changed it."""
     num_breaks: int
     """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
 
@@ -205,7 +205,11 @@ class Submitter:
             raise
 
     def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
-        """Use the version that an outcome names for the next requests, as soon as its description is here.  None if it names none."""
+        """Use the deadline and the version that an outcome names for the next requests.
+
+        Returns the description of that version, which may be on its way; None if the outcome names no version.
+        """
+        self._follow_deadline(outcome.next_deadline_s or DEADLINE_S)
         if not outcome.next_version or options.get("version"):
             return None
         name = options.get("model", "")
@@ -213,6 +217,12 @@ class Submitter:
             return self._ask_aside(name)
         self._models[name] = known
         return _done(known)
+
+    def _follow_deadline(self, deadline_s: float) -> None:
+        for known in (self._models, self._versions):
+            for key, model in known.copy().items():
+                if model.deadline_s != deadline_s:
+                    known[key] = model._replace(deadline_s=deadline_s)
 
     def _ask_aside(self, name: str) -> Future[ServedModel]:
         future: Future[ServedModel] = Future()

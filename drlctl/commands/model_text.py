@@ -113,7 +113,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     if lack := next(iter(choices)).lack:
         print_text(f"not enough evidence: {lack}")
     print_text()
-    print_text("No lossy choice is used unless you allow it, with an option of init, up, train or evaluate.")
+    print_text("No lossy choice is used unless you allow it, with an option of release, init, up, train or evaluate.")
     if built.models:
         print_text("The exits of a task are the exception: they are its smaller models, which answer whatever they change.")
     bounds = [each.bound for name, each in built.lossy_choices.items() if each.bound < 1 and not name.endswith(CODEC_SUFFIX)]
@@ -122,8 +122,10 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
         print_text(f"  --set workload.max_changed_answers={min(bounds):g}")
     print_text("To allow a technique, whatever it changes (list several to combine them):")
     for name in sorted({name for each in choices for name in each.techniques}):
-        remark = "  (needs techniques.codecs and a profile; not on a site)" if name.endswith(CODEC_SUFFIX) else ""
-        print_text(f"  --set 'workload.allow_lossy=[\"{name}\"]'{remark}")
+        line = f"  --set 'workload.allow_lossy=[\"{name}\"]'"
+        if name.endswith(CODEC_SUFFIX):
+            line += f' --set \'techniques.codecs=["identity","{name.removesuffix(CODEC_SUFFIX)}"]\''
+        print_text(line)
     print_text()
 
 

@@ -38,6 +38,8 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
         late += f" and {view.num_more_behind} more" if view.num_more_behind else ""
         num_running = view.num_nodes - len(behind) - view.num_more_behind
         print_text(f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}")
+        if end.num_gone:
+            print_text(f"{end.num_gone} more had been connected, and did not come back; `drlctl status` names them")
     raise typer.Exit(1 if end.result == "withdrawn" else 0)
 
 

@@ -22,6 +22,7 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess, allowed_names
 from drlctl.runtime.transport.ip_version import hosts_for_others
@@ -73,7 +74,6 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     )
     if not is_device:
         return config
-    workload = scenario.workload
     known = [address for server in membership.above for address in machine.addresses(server)]
     reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
     return replace(
@@ -84,9 +84,6 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
         max_traces_per_s=scenario.site.max_traces_per_s,
-        deadline_s=workload.deadline_s,
-        max_similarity=workload.max_similarity,
-        allowance=scenario.allowance,
     )
 
 
@@ -125,6 +122,12 @@ class SiteConfigurator:
 
             endpoint_of(config.traces_url)
         return config == self.config
+
+    @staticmethod
+    def read_limits(description: str) -> RequestLimits:
+        """The limits in a description.  Raises InvalidConfig."""
+        scenario = parse_description(description)
+        return RequestLimits(scenario.workload.deadline_s, scenario.workload.max_similarity, scenario.allowance)
 
     def follow_membership(self, newer: Machine) -> None:
         """Start again if the new membership changes the configuration."""

@@ -22,6 +22,8 @@ TAKEN_S = 10.0
 """A controller that runs has taken an order up by then, unless the files are very large."""
 CATCH_UP_S = 15.0
 """Longest wait for the last nodes once a release is in use.  The controller forgets a node that has gone after 10 s."""
+RESTART_S = 120.0
+"""The same for nodes that have gone since then.  A node that starts again with other settings is silent while it loads its models."""
 
 
 class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +34,8 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
     """`in use`: some nodes have yet to catch up."""
     reason: str
     rollout: RolloutView
+    num_gone: int = 0
+    """Nodes that were connected when the release came into use, and are not now."""
 
 
 def release_trained(
@@ -58,13 +62,17 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
     folder = ReleaseFolder(site)
     began_at_s = time.monotonic()
     in_use_at_s: float | None = None
+    most_nodes = 0
     told: list[str] = []
     while True:
         state = folder.state()
         now_s = time.monotonic()
         if state.order_id >= order.id and state.view.present == order.number:
             in_use_at_s = in_use_at_s or now_s
-        if (end := end_of(order, state, is_patient=now_s - (in_use_at_s or now_s) < CATCH_UP_S)) is not None:
+            most_nodes = max(most_nodes, state.view.num_nodes)
+        num_gone = max(0, most_nodes - state.view.num_nodes)
+        is_patient = now_s - (in_use_at_s or now_s) < (RESTART_S if num_gone else CATCH_UP_S)
+        if (end := end_of(order, state, is_patient=is_patient, num_gone=num_gone)) is not None:
             return end
         news = _news(order, state) if state.order_id >= order.id else []
         if not news and now_s - began_at_s > TAKEN_S:
@@ -76,17 +84,19 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
         time.sleep(LOOK_S)
 
 
-def end_of(order: Order, state: RolloutState, *, is_patient: bool) -> RolloutEnd | None:
-    """What became of an order; None while that is open.  `is_patient`: wait for nodes that are behind."""
+def end_of(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0) -> RolloutEnd | None:
+    """What became of an order; None while that is open.  `is_patient`: wait for nodes that are behind or gone."""
     view = state.view
     if state.order_id < order.id or view.candidate == order.number:
         return None
     if view.present != order.number:
         reason = view.news if state.order_id == order.id else f"release {order.number} is withdrawn: a later order has replaced it"
         return RolloutEnd(release=order.number, result="withdrawn", reason=reason, rollout=view)
-    if view.behind and is_patient:
+    if not (view.behind or num_gone):
+        return RolloutEnd(release=order.number, result="everywhere", reason=view.news, rollout=view)
+    if is_patient:
         return None
-    return RolloutEnd(release=order.number, result="in use" if view.behind else "everywhere", reason=view.news, rollout=view)
+    return RolloutEnd(release=order.number, result="in use", reason=view.news, rollout=view, num_gone=num_gone)
 
 
 def _news(order: Order, state: RolloutState) -> list[str]:

@@ -24,6 +24,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
 from drlctl.policy.drift import MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision
@@ -113,35 +114,42 @@ class PolicyLoader:
         self._running = WeakValueDictionary[object, RunningPolicy]()
 
     def load(
-        self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float, measured_power: ComputePower | None = None
+        self,
+        chooser: str,
+        files: Sequence[bytes],
+        manifest: Manifest,
+        max_drift: float,
+        allowance: Allowance = DEFAULT_ALLOWANCE,
+        measured_power: ComputePower | None = None,
     ) -> RunningPolicy:
         """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
-        key = (chooser, *files, manifest.version, max_drift)
+        key = (chooser, *files, manifest.version, max_drift, allowance)
         policy = open_policy(chooser, files)
         if measured_power is not None:
             policy = policy.change_costs(compute_power=measured_power)
-        running = self._running.get(key) or self._start(policy, manifest, max_drift)
+        running = self._running.get(key) or self._start(policy, manifest, max_drift, allowance)
         self._running[key] = running
         return running
 
-    def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float) -> RunningPolicy:
+    def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float, allowance: Allowance) -> RunningPolicy:
         if policy.cost_model.model != manifest.model:
             raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
         policy.bundle.check_built(manifest)
-        catalogue = self._keep_allowed(policy.bundle.manifest.cost_model, manifest)
+        catalogue = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
         policy = policy._replace(bundle=policy.bundle.fitted(catalogue))
         if not policy.chooser:
             return RunningPolicy(policy, max_drift)
-        decisions = self._keep_allowed(policy.cost_model, manifest)
+        decisions = _keep_allowed(policy.cost_model, manifest, allowance)
         if find_rule(policy.chooser):
             return RunningPolicy(policy, max_drift, Chooser(policy.chooser, decisions, catalogue))
         target = find_allowed(policy.chooser, self._config.allowed_policies)
         return RunningPolicy(policy, max_drift, ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s))
 
-    def _keep_allowed(self, cost_model: CostModel, manifest: Manifest) -> CostModel:
-        """A network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
-        allowed = [decision for decision in cost_model.decisions if self._config.allowance.allows(manifest, decision)]
-        if len(allowed) == cost_model.num_decisions:
-            return cost_model
-        log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
-        return cost_model.restrict(allowed)
+
+def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
+    """A network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
+    allowed = [decision for decision in cost_model.decisions if allowance.allows(manifest, decision)]
+    if len(allowed) == cost_model.num_decisions:
+        return cost_model
+    log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
+    return cost_model.restrict(allowed)

@@ -300,6 +300,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The version of the model for the client's next request; empty if it is that of this one."""
     route: str = ""
     """The edge to which `decision` sent the request; empty for none."""
+    next_deadline_s: NotNegative = 0.0
+    """The site's deadline for the client's next requests that name none; 0 if there is no site."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):

@@ -22,7 +22,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import Fallback
+from drlctl.runtime.protocol.policy import Fallback, RequestLimits
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
 from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
@@ -56,6 +56,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
     topology = config.topology
     tier = topology.machine(config.tier, config.name)
+    limits = RequestLimits(max_similarity=config.max_similarity, allowance=config.allowance)
     node = NodeMachine(
         _identity(config, equipment),
         equipment.models,
@@ -63,7 +64,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         Downstream(equipment.bytes_of, topology.telemetry_period_s),
         cache=tier.cache,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
-        release=equipment.release,
+        release=equipment.release or HeldRelease(None, equipment.models.in_use, limits=limits),
         read_invitation=equipment.read_invitation,
     )
     if config.tier != "device":
@@ -107,9 +108,6 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         max_waiting=tier.max_waiting,
         max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
-        deadline_s=config.deadline_s,
-        max_similarity=config.max_similarity,
-        allowance=config.allowance,
         batching=tier.batching,
         fixed_fractions=equipment.fixed_fractions,
         slowdowns_above=tuple(slowdowns[1:]),

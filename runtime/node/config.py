@@ -12,7 +12,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import keys_dir
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.messages.common import Fraction, NotNegative
+from drlctl.runtime.messages.common import Fraction
 from drlctl.runtime.topology import Topology, node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen
@@ -53,12 +53,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """These two are those of a scenario's [site]."""
     measures_power: bool = False
     """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
-    deadline_s: NotNegative = 0.0
-    """Device only: the deadline of requests that name none; 0 leaves it to the clients."""
     max_similarity: Fraction = 1.0
-    """Device only: the privacy limit of all requests, a scenario's `workload.max_similarity`."""
     allowance: Allowance = DEFAULT_ALLOWANCE
-    """Device only: the losses that its policies, its fallback and its hedges may cause."""
+    """These two are the RequestLimits of a device that belongs to no site. Other devices get theirs with each release."""
     allowed_policies: tuple[str, ...] = ()
     """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
     topology: Topology = Topology()

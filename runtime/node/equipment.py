@@ -38,9 +38,9 @@ def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | 
     copied = first.models if first is not None else ()
     models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)
     fractions = {one.key: one.fixed_fractions for one in copied}
-    release = HeldRelease(None, models.in_use, {})
+    release = None
     if first is not None:
-        release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to)
+        release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits)
     return Equipment(
         models=models,
         fixed_fractions=fractions or {name: fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},

@@ -27,6 +27,7 @@ from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
 from drlctl.runtime.protocol.peers.contention import mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
@@ -139,6 +140,11 @@ class NodeMachine:
         return []
 
     # ------------------------------------------------------------ models
+
+    @property
+    def limits(self) -> RequestLimits:
+        """Those of the release in use."""
+        return self.releases.present.limits
 
     def _host(self, copied: events.ModelCopied, at_s: float) -> HostedModel:
         """Hold a version of a model that a release has brought, unless the node has it."""
@@ -310,7 +316,7 @@ class NodeMachine:
             pid=self.identity.pid,
             host=self.identity.host,
             processor=self.identity.processor,
-            deadline_s=self.identity.deadline_s,
+            deadline_s=self.limits.deadline_s,
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.telemetry(at_s),
             links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),

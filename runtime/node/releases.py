@@ -17,7 +17,7 @@ from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.protocol.events import CancelLoad, Instruction, KeepRelease, LoadRelease, Note, ReleaseLoaded
 from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.policy import DevicePolicy
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 """A release that could not be loaded is tried again after a pause that doubles between these. The disk may have room by then."""
@@ -36,6 +36,7 @@ class HeldRelease:
     """By model; empty on edges and clouds."""
     moved_to: str | None = None
     """The address to which this edge sends its devices."""
+    limits: RequestLimits = DEFAULT_LIMITS
 
 
 @dataclass(slots=True)
@@ -117,7 +118,7 @@ class Releases:
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
-        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
+        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to, event.limits)
         wanted.needs_restart = event.needs_restart
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s

@@ -16,7 +16,7 @@ from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import Message, ReleaseRef, Speed
-from drlctl.runtime.protocol.policy import DevicePolicy
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import seal
@@ -166,6 +166,7 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     """By model; empty on edges and clouds."""
     moved_to: str | None = None
     """As in Offer."""
+    limits: RequestLimits = DEFAULT_LIMITS
     needs_restart: bool = False
     """Whether the release gives the node another configuration."""
     error: str = ""

@@ -10,7 +10,6 @@ from functools import cached_property
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
@@ -40,11 +39,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     max_waiting: int
     max_input_bytes: float = math.inf
     tenancy: TenancyConfig = ONE_TENANT
-    deadline_s: float = 0.0
-    max_similarity: float = 1.0
-    """Device only: the privacy limit of all requests. A tenant or a request may have a stricter one."""
-    allowance: Allowance = DEFAULT_ALLOWANCE
-    """Device only: the losses that its owner allows."""
     batching: BatchingConfig = NO_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
     """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches."""

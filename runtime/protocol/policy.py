@@ -5,9 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
+
+
+class RequestLimits(NamedTuple):
+    """The owner's limits for all requests of a device. A release changes them while the device runs."""
+
+    deadline_s: float = 0.0
+    """Of requests that name none; 0 leaves it to the clients."""
+    max_similarity: float = 1.0
+    """The privacy limit. A tenant or a request may have a stricter one."""
+    allowance: Allowance = DEFAULT_ALLOWANCE
+    """The losses that policies, the fallback and hedges may cause."""
+
+
+DEFAULT_LIMITS = RequestLimits()
 
 
 class Fallback(Protocol):
@@ -60,6 +75,12 @@ class PolicyStore(Protocol):
     """Verifies a device's policies. That is slow, so another thread does it."""
 
     def load(
-        self, chooser: str, files: Sequence[bytes], manifest: Manifest, max_drift: float, measured_power: ComputePower | None
+        self,
+        chooser: str,
+        files: Sequence[bytes],
+        manifest: Manifest,
+        max_drift: float,
+        allowance: Allowance,
+        measured_power: ComputePower | None,
     ) -> DevicePolicy:
         """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model."""

@@ -33,7 +33,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import DevicePolicy
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
@@ -120,7 +120,8 @@ def device_of(
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
     of_node = {name: options.pop(name) for name in ("cache",) if name in options}
     policy = options.pop("policy", None)
-    release = options.pop("release", None) or HeldRelease(None, models.in_use, dict.fromkeys(models.in_use, policy) if policy else {})
+    policies = dict.fromkeys(models.in_use, policy) if policy else {}
+    release = options.pop("release", None) or HeldRelease(None, models.in_use, policies, limits=options.pop("limits", DEFAULT_LIMITS))
     node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
         max_in_flight=max_in_flight,

@@ -157,7 +157,7 @@ class Decider:
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
-        if not self._node.identity.allowance.allows(request.task.hosted.manifest, decision):
+        if not self._node.limits.allowance.allows(request.task.hosted.manifest, decision):
             self._node.counters["loss_not_allowed"] += 1
             return False
         return True

@@ -86,7 +86,7 @@ class Hedging:
         self._hedges = hedges
         self._node = node
         self._requests = requests
-        self._backups: dict[str, tuple[Decision, ...]] = {}
+        self._backups: dict[tuple[str, Allowance], tuple[Decision, ...]] = {}
         self.next_tick_at_s = math.inf
         """No answer is overdue before this."""
 
@@ -98,9 +98,10 @@ class Hedging:
         return self._backups_of(task.hosted)[choose_backup(self._times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
 
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
-        if hosted.key not in self._backups:
-            self._backups[hosted.key] = backup_decisions(hosted.manifest, self._node.identity.allowance)
-        return self._backups[hosted.key]
+        allowance = self._node.limits.allowance
+        if (hosted.key, allowance) not in self._backups:
+            self._backups[hosted.key, allowance] = backup_decisions(hosted.manifest, allowance)
+        return self._backups[hosted.key, allowance]
 
     def _times_s(self, hosted: HostedModel) -> list[float]:
         scheduler = self._node.scheduler

@@ -61,7 +61,7 @@ class Intake:
         identity = self._node.identity
         lane = identity.tenancy.lane(submit.tenant)
         of_tenant = (tenant.max_similarity for tenant in identity.tenancy.tenants if tenant.name == lane)
-        return min(identity.max_similarity, submit.max_similarity, *of_tenant)
+        return min(self._node.limits.max_similarity, submit.max_similarity, *of_tenant)
 
     def _has_room(self, tenant: str) -> bool:
         """Whether the tenant may have one more request in flight. Each has a share, as in the queue."""

@@ -111,6 +111,7 @@ class Outcomes:
             breakdown=Breakdown(client_s=submit.waited_s),
             tenant=submit.tenant,
             next_version=next_version,
+            next_deadline_s=self._node.limits.deadline_s,
         )
 
     def ended(
@@ -152,6 +153,7 @@ class Outcomes:
             batch=(task.batch, edge.batch, cloud.batch),
             route=request.sent_to if task.handed_at_s else "",
             next_version=next_version,
+            next_deadline_s=self._node.limits.deadline_s,
         )
 
     def _energy_joules(self, request: DeviceRequest, at_s: float) -> float:

@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.store import stored_files
@@ -34,7 +35,7 @@ from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
 from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
-from drlctl.runtime.protocol.policy import DevicePolicy, PolicyStore
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
 
@@ -56,6 +57,9 @@ class Configurator(Protocol):
 
     def fits(self, description: str) -> bool:
         """Whether the node has the configuration that this description gives it.  Raises DrlctlError if it could not start with that."""
+
+    def read_limits(self, description: str) -> RequestLimits:
+        """The limits in this description.  They need no restart."""
 
     def restart(self) -> None:
         """Finish the accepted requests, and start the process again."""
@@ -210,7 +214,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
             self._measure_power(prepared[0][1])
-        policies = self._load_policies(release, manifests, ref.max_drift, session)
+        limits = self._configurator.read_limits(release.description) if self._configurator is not None else DEFAULT_LIMITS
+        policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
@@ -220,6 +225,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             models=tuple(copied for copied, _ in prepared),
             policies=policies,
             moved_to=moved_to,
+            limits=limits,
             needs_restart=needs_restart,
             at_s=0.0,
         )
@@ -233,13 +239,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             log_state("the device has measured its power", msgspec.structs.asdict(self.power))
 
     def _load_policies(
-        self, release: Release, manifests: Sequence[Manifest], max_drift: float, session: Session | None
+        self, release: Release, manifests: Sequence[Manifest], max_drift: float, allowance: Allowance, session: Session | None
     ) -> dict[str, DevicePolicy]:
         policies = {}
         for manifest in manifests:
             if self._policies is not None and (released := release.policies.get(manifest.model)) is not None:
                 files = [fetch_small(session, file, self._store) for file in released.files]
-                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, self.power)
+                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, allowance, self.power)
         return policies
 
     def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:

@@ -13,7 +13,7 @@ from drlctl.cli import app
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.operate import founding
-from drlctl.operate.joined_node import node_config
+from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import generalist_for, make_general_policy
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
@@ -24,14 +24,13 @@ from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.description import read_description
-from drlctl.site.machine import read_machine
 from drlctl.site.releases import ReleaseFolder
 from tests.envs.profiles import make_task_profile
 from tests.runtime.protocol_helpers import (
     decision,
     make_device,
-    make_identity,
     pass_time,
     received,
     runs,
@@ -57,7 +56,7 @@ def scenario_of(settings: list[str]) -> Scenario:
 
 
 def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:
-    return make_device(manifest=OWN, identity=replace(make_identity("device"), allowance=allowance), **options)
+    return make_device(manifest=OWN, limits=RequestLimits(allowance=allowance), **options)
 
 
 @pytest.mark.parametrize(
@@ -110,8 +109,8 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
     bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]))
-    loader = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance))
-    for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0)):
+    loader = PolicyLoader(NodeConfig(name="device", tier="device"))
+    for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
         (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
         assert run.variant == variant
@@ -166,13 +165,13 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
         release = releases.read(number).release
         decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
-    assert node_config(tmp_path / "node", read_machine(tmp_path / "node"), read_description(tmp_path)).allowance == Allowance(0, ("int8",))
+    assert SiteConfigurator.read_limits(read_description(tmp_path)).allowance == Allowance(0, ("int8",))
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
     wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]), "greedy")
-    policy = PolicyLoader(NodeConfig(name="device", tier="device", allowance=allowance)).load("greedy", pack_policy(wide)[1], OWN, 2.0)
+    policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
     assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)

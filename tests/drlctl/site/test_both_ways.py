@@ -111,11 +111,16 @@ def test_a_killed_edge_and_controller_start_again(client: Client) -> None:
     until(lambda: computes(client, ON_ALL_TIERS), LIMIT_S)
 
 
-def test_a_privacy_limit_is_released_and_rolled_back(client: Client) -> None:
-    assert run_json("release", "--set", "workload.max_similarity=0")["result"] != "withdrawn"
-    until(lambda: not computes(client, ON_ALL_TIERS), LIMIT_S)
+def test_limits_are_released_and_rolled_back_while_the_device_goes_on(client: Client) -> None:
+    def count_answers() -> int:
+        return sum(num_requests for *_, num_requests in run_json("status")["processes"]["device"]["decisions"])
+
+    num_before = count_answers()
+    assert run_json("release", "--set", "workload.max_similarity=0", "--set", "workload.deadline_s=40")["result"] == "everywhere"
     assert client.infer(SEVEN).computed_on == "device"
+    assert client.infer(SEVEN).outcome.deadline_s == 40
     with pytest.raises(DrlctlError, match="max_similarity"):
         client.infer(SEVEN, decision=ON_ALL_TIERS)
-    assert run_json("rollback")["result"] != "withdrawn"
-    until(lambda: computes(client, ON_ALL_TIERS), LIMIT_S)
+    assert run_json("rollback")["result"] == "everywhere"
+    assert computes(client, ON_ALL_TIERS)
+    assert count_answers() >= num_before + 3, "a device that starts again counts from 0"

@@ -25,7 +25,7 @@ from drlctl.controller.candidate import LoadedRelease
 from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
-from drlctl.operate.joined_node import node_config
+from drlctl.operate.joined_node import SiteConfigurator, node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.operate.releasing import release_trained
 from drlctl.policy.generalist import make_general_policy, measure_reference
@@ -215,7 +215,8 @@ def test_a_release_allows_no_code_and_no_data_on_a_machine() -> None:
     [
         ("topology.edge.cores=3", ["edge"]),
         ("topology.radio=wifi", ["device"]),
-        ("workload.max_similarity=0", ["device"]),
+        ("workload.max_similarity=0", []),
+        ("workload.deadline_s=9", []),
         ("site.discovery=true", ["device", "edge"]),
         ("objective.miss=9", []),
     ],
@@ -307,7 +308,9 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
         elif key == "site.max_drift":
             assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).ref().max_drift == value
-        elif table in ("workload", "site") or key in ("fit.data.private", "techniques.early_exit"):
+        elif table == "workload" or key == "techniques.early_exit":
+            assert SiteConfigurator.read_limits(release.description) != SiteConfigurator.read_limits(first.description), key
+        elif table == "site" or key == "fit.data.private":
             assert configure("device", release.description) != configure("device", first.description), key
         elif table == "techniques":
             assert value[-1] in {decision.codec for decision in costs.decisions}, key
@@ -459,7 +462,7 @@ class Owner(RuleBasedStateMachine):
         assert policy.cost_model.objective.uplink_per_byte == wanted.get("objective.uplink_per_byte", 0)
         assert policy.cost_model.compute_power.busy_watts == wanted.get("topology.compute_power.busy_watts", 7.3)
         assert any(policy.cost_model.uplink_bytes) == ("workload.max_similarity" not in wanted)
-        assert configure("device", text).max_similarity == wanted.get("workload.max_similarity", 1)
+        assert SiteConfigurator.read_limits(text).max_similarity == wanted.get("workload.max_similarity", 1)
         assert configure("edge", text).topology.edge.cores == wanted.get("topology.edge.cores")
 
 

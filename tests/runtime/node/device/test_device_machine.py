@@ -14,6 +14,7 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import (
@@ -428,8 +429,7 @@ def test_what_was_not_measured_may_not_leave() -> None:
 
 def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> None:
     """The client's decision is refused. The others are replaced, so that the request is answered."""
-    identity = msgspec.structs.replace(make_identity("device"), max_similarity=0.0)
-    device = make_device(identity=identity, asks=True, fallback=lambda _: decision((0, 3)))
+    device = make_device(limits=RequestLimits(max_similarity=0.0), asks=True, fallback=lambda _: decision((0, 3)))
     assert outcome_of(device.handle(submit(1, 1.0, decision((0, 3))))).status == "bad_input"
     (observation,) = sent(device.handle(submit(2, 1.0)), "down")
     assert observation.max_similarity == 0.0
