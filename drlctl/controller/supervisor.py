@@ -26,6 +26,7 @@ from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Roster, Sender
 from drlctl.controller.trial import TrialState, Verdict
+from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import reported_speeds
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.host.logs import log_state
@@ -107,7 +108,7 @@ class Supervisor:
         if candidate.trial is None:
             late = [node.name for node in self.holdings.without(candidate.number)]
             return f"{candidate.name} is being fetched" + (f": it waits for {_listed(late)}" if late else "")
-        text = f"{candidate.name} is on trial: {candidate.trial.progress:.0%} done"
+        text = f"{candidate.name} is on trial: {candidate.trial.num_rounds} rounds are measured, and it needs {NUM_PAIRS} to {MAX_PAIRS}"
         if not self.devices:
             return f"{text}; it waits for a device"
         return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text

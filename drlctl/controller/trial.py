@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from drlctl.controller.votes import HARM_FACTOR, LEFT_OUT_REQUESTS, NUM_PAIRS, Vote, Voter
+from drlctl.controller.votes import HARM_FACTOR, LEFT_OUT_REQUESTS, Vote, Voter
 from drlctl.runtime.messages import TrialTurn
 
 ROUND_TURNS = 4
@@ -71,8 +71,8 @@ class Trial:
         self.state = state or TrialState()
         self._started_at_s: float | None = None
         self._advanced_at_s = 0.0
-        self.progress = 0.0
-        """Finished share of the trial, at the median device.  Other threads may read it."""
+        self.num_rounds = 0
+        """Pairs of turns that the median device has measured.  Other threads may read it."""
 
     @property
     def verdict(self) -> Verdict | None:
@@ -133,12 +133,12 @@ class Trial:
         if self._is_turn_over():
             self._next_turn()
         votes = []
-        shares = []
+        rounds = []
         for voters in state.voters.values():
             if counted := [voter for voter in voters.values() if not self._is_overdue(voter) or self._vote_of(voter) is not None]:
                 votes.append(min(map(self._vote_of, counted), key=_rank_vote))
-                shares.append(min(map(_measure_progress, counted)))
-        self.progress = statistics.median_low(shares or [0.0])
+                rounds.append(min(len(voter.pairs) for voter in counted))
+        self.num_rounds = statistics.median_low(rounds or [0])
         if at_s - self._started_at_s >= GATHER_S and (majority := majority_of(votes)) is not None:
             state.verdict = Verdict("accepted" if majority.is_for else "rolled_back", majority.reason)
 
@@ -182,13 +182,6 @@ def _rank_vote(vote: Vote | None) -> int:
     if vote is None:
         return 0
     return 1 if vote.is_for else -1 - vote.is_final
-
-
-def _measure_progress(voter: Voter) -> float:
-    """A voter without a vote needs at least one more pair."""
-    if voter.vote is not None:
-        return 1.0
-    return len(voter.pairs) / max(NUM_PAIRS, len(voter.pairs) + 1)
 
 
 def majority_of(votes: list[Vote | None]) -> Vote | None:

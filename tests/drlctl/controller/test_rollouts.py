@@ -99,7 +99,7 @@ def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
     supervisor.offer(new := version("new"))
     for at_s in (0.0, 9.0):
         hear(supervisor, at_s, camera=new)
-    assert supervisor.view.news.endswith("is on trial: 0% done; it waits for requests on camera")
+    assert supervisor.view.news.endswith("is on trial: 0 rounds are measured, and it needs 12 to 72; it waits for requests on camera")
 
 
 @pytest.mark.slow
