@@ -212,7 +212,7 @@ def start_site(name: str, setting: str, folder: Path) -> Iterator[str]:
             f"init {name} --listen tcp://{controller} --http {page} --node-listen tcp://{edge} {SETTINGS[setting]}", "drlctl status"
         )
         token = next(word for word in printed.split() if word.startswith("device."))
-        start(f"join {token} --name asked --folder device --listen tcp://{device} --http {http}", "in memory")
+        start(f"join {token} --name asked --folder device --listen tcp://{device} --http {http}", '"ready"')
         yield f"http://{http}/v2/models/{name}/infer"
 
 
