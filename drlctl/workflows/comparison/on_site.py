@@ -177,7 +177,8 @@ def evaluate_site(
     began_at_s = time.time()
     compare(matchup, folder, progress)
     num_beside = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
-    notice = f"live requests had the model's examples, of {profile.input_bytes / 1e3:,.1f} kB, and ran beside {num_beside} of applications"
+    notice = f"the live inputs were the model's examples, of {profile.input_bytes / 1e3:,.1f} kB"
+    notice += f"; applications sent {num_beside} requests meanwhile"
     write_json(folder.info, replace(folder.load_info(), nodes=(*site.notices, notice)))
     return folder, summarise_run(folder)
 

@@ -59,6 +59,8 @@ class VersionComparison(msgspec.Struct, frozen=True):
         overall, *groups = self.changes
         verdict = "better" if self.is_better else "not better"
         parts = [f"is {verdict} than the old one: it is right for {overall.new:.1%} of the held-back data, against {overall.old:.1%}"]
+        if self.is_better and overall.low <= 0:
+            parts.append(f"with {overall.num_examples} examples, that gain may be chance")
         findings: dict[str, Sequence[object]] = {
             "clearly worse": self.harms,
             "perhaps worse": [change for change in groups if change.new < change.old - TOLERANCE and not change.is_harm],

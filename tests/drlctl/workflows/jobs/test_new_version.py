@@ -141,6 +141,13 @@ def test_the_verdict_says_what_it_does_not_know(tmp_path: Path) -> None:
     assert_held_back(compare_versions(job, None), "cannot be compared", tmp_path)
 
 
+@pytest.mark.parametrize(("outcomes", "may_be_chance"), [((1, 3, 1, 10), True), ((100, 300, 100, 1000), False)])
+def test_the_verdict_says_when_a_gain_may_be_chance(outcomes: tuple[int, int, int, int], may_be_chance: bool) -> None:
+    comparison = compare_versions(FitJob(data=DataSpec(classes=("good",))), VersionOutcomes([outcomes]))
+    assert comparison.is_better
+    assert ("may be chance" in comparison.describe()) == may_be_chance
+
+
 @pytest.mark.parametrize("count", [5, 30, 1000])
 def test_chance_alone_rarely_harms_one_of_many_classes(count: int) -> None:
     job = FitJob(data=DataSpec(classes=tuple(map(str, range(50)))))
