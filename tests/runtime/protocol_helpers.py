@@ -33,7 +33,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import pack
@@ -154,6 +154,7 @@ def make_device(
     radio_power: RadioPower | None = None,
     manifest: Manifest | None = None,
     identity: Identity | None = None,
+    limits: RequestLimits = DEFAULT_LIMITS,
 ) -> DeviceMachine:
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     device = device_of(
@@ -167,6 +168,7 @@ def make_device(
         fallback=FixedFallback(fallback) if fallback is not None else None,
         controller=CONTROLLER.decode() if controller else "",
         policy=policy,
+        limits=limits,
     )
     if upstream:
         hear_from_above(device, 0.6)
