@@ -5,7 +5,6 @@ One job tells little about other taus.  So the devices repeat its beginning with
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from statistics import median
 
@@ -13,7 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.console.output import note
-from drlctl.envs.job_config import JobConfig, check_beside, fixed_tau
+from drlctl.envs.job_config import TAUS, JobConfig, check_beside, fixed_tau
 from drlctl.envs.pairing import Pair
 from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.errors import DrlctlError, InvalidInput
@@ -29,6 +28,8 @@ from drlctl.workflows.jobs.site_job import SiteJob, locate_job, read_site_job
 from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, job_lines, make_wan_model
 
 MAX_RECORDED_ROUNDS = 30
+LONGEST_RUN_S = 120.0
+"""A default tau is no choice if its shortest run would take longer."""
 MAX_EPISODE_ROUNDS = 100
 EPISODE_REQUESTS = (10, 5000)
 """An episode lasts as long as the job or so many of its rounds, but has at least and at most so many requests."""
@@ -48,6 +49,8 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     last = read_site_job(site, scenario.model)
     if last is None:
         return None
+    if may_measure and last.job.data.is_own:
+        config = leave_out_slow_taus(config, step_s_of(last.rounds))
     max_tau = max(*config.taus, config.held_out_tau)
     fit = replace(last.job, local=replace(last.job.local, epochs=0), tau=TauSpec(tau=config.taus[0], max_tau=max_tau))
     try:
@@ -95,6 +98,15 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     return Pair(beside, replace(profile, job=replace(measured, digest=job_digest(fit))))
 
 
+def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
+    """The default taus without those that take too long to measure.  The two smallest stay, and so do taus that the owner has set."""
+    taus = tuple(tau for tau in TAUS if tau in TAUS[:2] or MIN_ROUNDS * tau * step_s <= LONGEST_RUN_S)
+    if config.taus != TAUS or taus == TAUS:
+        return config
+    note(f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; job.taus sets others")
+    return replace(config, taus=taus)
+
+
 def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progress) -> list[Recording]:
     """Short runs of the job on its devices, from the model's present weights.  The last has `held_out_tau`."""
     fit = last.job
@@ -105,9 +117,12 @@ def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progres
     rules = [fixed_tau(fit, config.taus[place]) for place in places]
     if can_adapt_tau(fit):
         rules.append(replace(fit.tau, rule="adaptive"))
+    rules.append(fixed_tau(fit, config.held_out_tau))
+    round_s = np.array([rule.tau * step_s + transfer_s for rule in rules])
+    num_rounds = np.ceil(config.record_s / round_s).clip(MIN_ROUNDS, MAX_RECORDED_ROUNDS).astype(int)
+    note(f"the devices now train {len(rules)} short jobs, for about {num_rounds @ round_s / 60:.1f} minutes")
     recordings = []
-    for number, rule in enumerate((*rules, fixed_tau(fit, config.held_out_tau))):
-        rounds = int(np.clip(math.ceil(config.record_s / (rule.tau * step_s + transfer_s)), MIN_ROUNDS, MAX_RECORDED_ROUNDS))
+    for number, (rule, rounds) in enumerate(zip(rules, num_rounds.tolist(), strict=True)):
         local = replace(fit.local, seed=number * fit.data.num_clients)  # or else the held-out run would repeat a fitted one
         job, start = resolve_for_machines(
             replace(fit, tau=rule, local=local, rounds=rounds, target_accuracy=UNREACHABLE_ACCURACY), machines

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from drlctl import Client
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.commands.fit_options import as_settings, load_site_job
+from drlctl.envs.job_config import TAUS, JobConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.operate.founding import new_token, prepare_site
@@ -26,6 +27,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
+from drlctl.workflows.jobs.job_world import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, use_home
@@ -96,7 +98,8 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     assert [record.tau for record in last.rounds] == 10 * [36 // 8]
     assert last.initial_loss > tally.loss
 
-    assert "tau 10 (held out)" in run("train --site --n-timesteps 64")
+    trained = run("train --site --n-timesteps 64")
+    assert trained.index("short jobs, for about") < trained.index("tau 10 (held out)")
     run("release --bundle runs/train/bundle --no-trial")
     run("evaluate --site --simulated --episodes 2 --policy greedy --name compared")
     compared = json.loads((tmp_path / "runs/compared/tau/summary.json").read_text())["policies"]
@@ -126,6 +129,13 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     first, *_, final = read_rounds("third")
     assert first.tau == 7
     assert final.tau in learned.taus
+
+
+@pytest.mark.parametrize(
+    ("given", "step_s", "kept"), [(TAUS, 0.1, TAUS), (TAUS, 1.6, (1, 2, 5, 10)), (TAUS, 99.0, (1, 2)), ((1, 100), 1.6, (1, 100))]
+)
+def test_slow_devices_get_only_small_default_taus(given: tuple[int, ...], step_s: float, kept: tuple[int, ...]) -> None:
+    assert leave_out_slow_taus(JobConfig(taus=given), step_s).taus == kept
 
 
 @pytest.mark.slow
