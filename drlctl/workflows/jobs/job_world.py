@@ -61,7 +61,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     path = locate_job(site, fit.model).with_name("profile.json")
     measured = read_json(path, JobProfile, "the measurements of a job") if path.exists() else None
     wan_s = make_wan_model(scenario.of_fit(fit), profile.wan)
-    if may_measure and fit.data.is_own and (measured is None or measured.digest != job_digest(fit)):
+    if may_measure and fit.data.is_own and not _covers(measured, fit, config):
         try:
             *fitted, held_out = _record_taus(site, replace(last, job=fit), config, progress)
             measured = profile_job(fit, fitted, [held_out], wan_s)
@@ -105,6 +105,13 @@ def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
         return config
     note(f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; job.taus sets others")
     return replace(config, taus=taus)
+
+
+def _covers(measured: JobProfile | None, fit: FitJob, config: JobConfig) -> bool:
+    """Whether the measurements are of this job, and reach its largest tau."""
+    if measured is None or measured.digest != job_digest(fit):
+        return False
+    return any((run.tau or 0) >= config.taus[-1] for run in measured.errors)
 
 
 def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progress) -> list[Recording]:
