@@ -88,7 +88,7 @@ const tiersOf = (device) => TIERS.slice(0, device.links.length + 1);
 function condition(device, part, index) {
   if (!device.nodes[index]) return ["bad", html("span", "pill", "not reached")];
   const drift = device.drift.find((each) => each.part === part);
-  if (!drift) return ["", small("speed not measured yet")];
+  if (!drift) return ["", small("too few requests to judge drift")];
   const ratio = drift.measured_s / drift.expected_s;
   const text = ratio > 1 ? `${short(ratio)} times as slow` : `${short(1 / ratio)} times as fast`;
   const label = html("span", "pill", drift.is_beyond_limit ? text : "no drift");
