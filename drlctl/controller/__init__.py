@@ -1,1 +1,1 @@
-"""The controller of `drlctl serve`.  A question goes from `daemon.py` through `supervisor.py` to `decisions.py`."""
+"""The controller of a site: it follows the reports of the nodes, rolls releases out, and serves the live page."""

@@ -1,1 +1,1 @@
-"""What a node or the controller tells about itself: health, metrics and traces, and the HTTP server for them."""
+"""Health checks, metrics and traces of nodes and controller, and the HTTP server for them."""

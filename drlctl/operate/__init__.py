@@ -1,1 +1,1 @@
-"""The work of an operator: start a site, join it, release to it and see its status.  It also has the process of a node."""
+"""Starting a site, joining it, releasing to it and reading its status; also the process of a node."""

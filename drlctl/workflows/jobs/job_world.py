@@ -29,7 +29,7 @@ from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, job_lines, make_
 
 MAX_RECORDED_ROUNDS = 30
 LONGEST_RUN_S = 120.0
-"""A default tau is no choice if its shortest run would take longer."""
+"""A default tau is left out if MIN_ROUNDS of its rounds take longer.  This limit is chosen, not measured."""
 MAX_EPISODE_ROUNDS = 100
 EPISODE_REQUESTS = (10, 5000)
 """An episode lasts as long as the job or so many of its rounds, but has at least and at most so many requests."""
