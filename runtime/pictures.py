@@ -45,6 +45,8 @@ _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
 _MAX_CROPPED = 8
 """A picture is resized as a whole if it then has at most this multiple of the frame's pixels."""
+_BAND_ROWS = 16
+"""Rows that are resized together.  Their intermediate values stay in the processor's cache."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
 """Pillow's modes for greyscale with 16 bits.  It also uses the 32-bit mode "I" for them."""
 _GREY = frozenset({"1", "L", "LA"}) | _DEEP
@@ -186,30 +188,31 @@ class Frame(NamedTuple):
         sides = np.array([width, height] * 2)
         return np.clip((corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2), 0, sides)
 
-    def fit(self, image: Image.Image, placed: Placement | None = None) -> Image.Image:
-        """The picture with the frame's size.  `placed`: by default as for the picture's present size.
+    def fit(self, picture: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
+        """The picture, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the picture's present size.
 
         Of a very long picture only the part that remains is resized, because 1 x 5,000 pixels would otherwise grow to a gigabyte.
         """
-        placed = placed or self.place(*image.size)
+        width, height = picture.size if isinstance(picture, Image.Image) else picture.shape[1::-1]
+        placed = placed or self.place(width, height)
         size = min(self.width, placed.width), min(self.height, placed.height)
         left = max(0, -placed.left)
         top = max(0, -placed.top)
-        x1, x2 = (x * image.width / placed.width for x in (left, left + size[0]))
-        y1, y2 = (y * image.height / placed.height for y in (top, top + size[1]))
-        if (placed.width, placed.height) == image.size:
-            resized = image.crop((left, top, left + size[0], top + size[1]))
-        elif self.spec.interpolation == "opencv":
-            resized = _resize_like_opencv(image, size, (x1, y1, x2, y2))
-        elif placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
-            resized = image.resize(size, self.spec.resampling, (x1, y1, x2, y2))
-        else:  # as torchvision and transformers do; resizing a part gives other values
-            whole = image.resize((placed.width, placed.height), self.spec.resampling)
-            resized = whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1]))
-        if size == (self.width, self.height):
-            return resized
+        x1, x2 = (x * width / placed.width for x in (left, left + size[0]))
+        y1, y2 = (y * height / placed.height for y in (top, top + size[1]))
+        if self.spec.interpolation == "opencv" and placed[:2] != (width, height):
+            return self._pad(_resize_like_opencv(np.asarray(picture), size, (x1, y1, x2, y2)), placed)
+        image = picture if isinstance(picture, Image.Image) else Image.fromarray(picture)
+        if placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
+            return self._pad(image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed)
+        whole = image.resize(placed[:2], self.spec.resampling)  # as torchvision and transformers do; resizing a part gives other values
+        return self._pad(whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1])), placed)
+
+    def _pad(self, image: Image.Image, placed: Placement) -> Image.Image:
+        if image.size == (self.width, self.height):
+            return image
         padded = Image.new("L", (self.width, self.height), self.spec.padding).convert(image.mode)
-        padded.paste(resized, (placed.left, placed.top))
+        padded.paste(image, (placed.left, placed.top))
         return padded
 
     def needed_share(self, width: int, height: int) -> float:
@@ -224,28 +227,40 @@ class Frame(NamedTuple):
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
 
-def _resize_like_opencv(image: Image.Image, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
+def _resize_like_opencv(values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
     """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
 
     Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.
     With floats, about one value in eight would differ from OpenCV's.
     """
-    values = np.asarray(image)
+    height, width = values.shape[:2]
+    lines = values.reshape(height, -1)  # numpy is slow along an axis of three channels
+    channels = lines.shape[1] // width
+    columns = [
+        ((indices[:, None] * channels + np.arange(channels)).ravel(), weights.repeat(channels))
+        for indices, weights in _find_neighbours(width, size[0], box[0], box[2])
+    ]
+    rows = _find_neighbours(height, size[1], box[1], box[3])
+    resized = np.empty((size[1], size[0] * channels), np.uint8)
+    for top in range(0, size[1], _BAND_ROWS):
+        band = slice(top, top + _BAND_ROWS)
+        quarters = 2
+        for indices, row_weights in rows:
+            line = sum(lines[indices[band]].take(places, 1) * weights for places, weights in columns)
+            quarters += ((line >> 4) * row_weights[band, None]) >> 16
+        resized[band] = quarters >> 2
+    return Image.fromarray(resized.reshape(size[1], size[0], *values.shape[2:]))
 
-    def neighbours(axis: int, count: int, start: float, stop: float) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Indices and weights of the pixels before and after each new one."""
-        last = values.shape[axis] - 1
-        centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, last).astype(np.float32)
-        before = centres.astype(np.intp)
-        weights = np.rint((centres - before) * 2**11).astype(np.int32).reshape(-1, *[1] * (values.ndim - 1 - axis))
-        return [(before, 2**11 - weights), (np.minimum(before + 1, last), weights)]
 
-    columns = neighbours(1, size[0], box[0], box[2])
-    quarters = []
-    for rows, row_weights in neighbours(0, size[1], box[1], box[3]):
-        left, right = (values[rows].take(indices, 1) * weights for indices, weights in columns)
-        quarters.append((((left + right) >> 4) * row_weights) >> 16)
-    return Image.fromarray(((quarters[0] + quarters[1] + 2) >> 2).astype(np.uint8))
+def _find_neighbours(length: int, count: int, start: float, stop: float) -> list[tuple[np.ndarray, np.ndarray]]:
+    """Indices and weights of the pixels before each of `count` new ones, and of those after them unless they have no weight."""
+    centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, length - 1).astype(np.float32)
+    before = centres.astype(np.intp)
+    weights = np.rint((centres - before) * 2**11).astype(np.int32)
+    neighbours = [(before, 2**11 - weights)]
+    if weights.any():
+        neighbours.append((np.minimum(before + 1, length - 1), weights))
+    return neighbours
 
 
 class PictureHeader(NamedTuple):

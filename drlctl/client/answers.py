@@ -53,7 +53,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     objects: tuple[FoundObject, ...]
     """The objects that a detector has found, the most likely first."""
     tensors: dict[str, np.ndarray]
-    """The model's outputs by name."""
+    """The model's outputs by name.  A detector's answer to a picture has them only with the option `tensors`."""
     notes: tuple[str, ...]
     """The parts of the input that the model did not get, such as the sides of a cropped picture."""
     model: str
@@ -109,16 +109,21 @@ _ERRORS: dict[Status, type[RequestFailed]] = {
 }
 
 
-def read_answer(outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, emulated: bool) -> Answer:
-    """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model."""
+def read_answer(
+    outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, emulated: bool, *, has_objects: bool = False
+) -> Answer:
+    """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
+
+    `has_objects`: whether the message has a detector's objects in place of its outputs.
+    """
     is_read = outcome.status == "ok" and bool(outputs)
     try:
         answer = Answer(
             answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
             classes=_most_likely(outputs, manifest) if is_read else (),
-            objects=_objects(outputs, manifest, sent) if is_read else (),
-            tensors=_by_name(outputs, manifest),
+            objects=_objects(outputs, manifest, sent, has_objects) if is_read else (),
+            tensors={} if has_objects else _by_name(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,
             answered_by=_answered_by(outcome, manifest),
@@ -158,14 +163,14 @@ def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[Cla
     return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
 
 
-def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput) -> tuple[FoundObject, ...]:
+def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: bool) -> tuple[FoundObject, ...]:
     """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
     picture = sent.tensors[0]
     if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
         return ()
     if sent.picture_size is not None:
         frame = manifest.frame
-        found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
+        found = outputs[0].copy() if has_objects else find_objects(outputs, manifest.reading, (frame.height, frame.width))
         found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size)
     else:
         is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])

@@ -17,7 +17,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.models.datasets.arrays import by_example, has_dtype, in_order, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
-from drlctl.runtime.pictures import channels_first, convert_picture, read_file, read_header
+from drlctl.runtime.pictures import MAX_PIXELS, channels_first, convert_picture, read_file, read_header
 
 Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
 """The input of one request.  docs/how-to/ask-from-python.md has all kinds."""
@@ -62,6 +62,8 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
+            if first.shape[2:] == manifest.input.shape[1:2] == (3,) and 0 < first.size <= 3 * MAX_PIXELS and not is_drawing:
+                return _from_colours(first, manifest, bgr)
             return _from_image(_to_image(first, bgr), manifest, is_drawing)
     if bgr:
         raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
@@ -131,6 +133,15 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
     upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
     pixels = np.ascontiguousarray(channels_first(manifest.frame.fit(upright)))[None]
     return RequestInput([pixels], upright.size, _crop_notes(manifest, *upright.size))
+
+
+def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
+    """The same for uint8 [H, W, 3], without copies at its full size."""
+    pixels = channels_first(manifest.frame.fit(frame))
+    if bgr:
+        pixels = pixels[::-1]
+    height, width = frame.shape[:2]
+    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _crop_notes(manifest, width, height))
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:

@@ -58,6 +58,8 @@ class RequestOptions(TypedDict, total=False):
     """Like 'int8 x1 d2-e5'; by default the system decides."""
     fresh: bool
     """Use no cached result."""
+    tensors: bool
+    """Get a detector's output tensors beside its objects.  They can have megabytes, so by default a picture gets only its objects."""
     label: str
     """Name of the right class, if you know it.  The live page then shows the share of wrong answers."""
     bgr: bool
@@ -101,7 +103,7 @@ class PreparedRequest(NamedTuple):
 
     def read(self, reply: Reply) -> Answer:
         """The answer in the device's reply.  Raises as `read_answer`."""
-        return read_answer(*reply, self.model.manifest, self.input, self.model.emulated)
+        return read_answer(*reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects)
 
 
 def checked(options: RequestOptions) -> RequestOptions:
@@ -119,6 +121,7 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
     """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
+    sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
     try:
         submit = Submit(
             request_id=0,
@@ -132,11 +135,11 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,
+            wants_objects=manifest.is_detector and sent.picture_size is not None and not options.get("tensors"),
             label=options.get("label", ""),
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
-    sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
     return PreparedRequest(model, submit, sent, began_at_s)
 
 

@@ -95,6 +95,7 @@ def command(
     options = RequestOptions(
         model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
     )
+    options["tensors"] = output is not None
     with Client(address) as client:
         if is_video(data):
             if rate is not None or output is not None:

@@ -26,10 +26,10 @@ from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
 from drlctl.envs.workload import BackgroundConfig, DrawnRequests, background_decision, background_work, draw_requests
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.artifacts.reading import BOXES, CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.inference.quality import KINDS, kind_of
 from drlctl.runtime.messages import (
     Decided,
     Decision,
@@ -95,7 +95,9 @@ class LiveSystem:
         self._examples = examples
         self._profile = profile
         self._nodes = nodes
-        self._judged = kind_of(manifest) if manifest.answer != CLASS and examples.has_labels else None
+        self._wants_objects = manifest.is_detector
+        kind = KINDS[BOXES] if manifest.is_detector else kind_of(manifest)
+        self._judged = kind if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answers whose tensors are needed to compute their quality; None for classes."""
         self._version = manifest.version
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
@@ -303,6 +305,7 @@ class LiveSystem:
                 max_similarity=self.scenario.workload.max_similarity,
                 fresh=self._is_guest or due.is_repeated,  # or else the answer to the withdrawn request would be reused
                 with_output=self._judged is not None,
+                wants_objects=self._wants_objects,
                 version=self._version,
             )
             self._send(self._device, to_frames(submit, inputs))

@@ -258,6 +258,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return Frame(height, width, self.pictures or PictureSpec())
 
     @property
+    def is_detector(self) -> bool:
+        """Whether it finds objects in pictures."""
+        return bool(self.reading.boxes) and self.pictures is not None
+
+    @property
     def inputs(self) -> tuple[TensorSpec, ...]:
         """The tensors of a request, which all variants share."""
         return next(iter(self.variants.values())).cuts[0]

@@ -28,6 +28,19 @@ Size = tuple[int, int]
 """Height and width of the network's input."""
 
 
+class _Candidates(NamedTuple):
+    """Boxes that have a probability for each class."""
+
+    corners: np.ndarray
+    probabilities: np.ndarray
+
+    def choose_classes(self, min_confidence: float) -> np.ndarray:
+        """The confident ones with their most likely class, [N, 6].  Finding the classes of all would take milliseconds."""
+        confidences = self.probabilities.max(axis=1)
+        kept = confidences > min_confidence
+        return np.column_stack([self.corners[kept], self.probabilities[kept].argmax(axis=1), confidences[kept]])
+
+
 class Layout(NamedTuple):
     """The outputs of a family of detectors."""
 
@@ -35,8 +48,8 @@ class Layout(NamedTuple):
     """Describes the outputs for users."""
     outputs: tuple[tuple[str, ...], ...]
     """For each tensor that `read` takes, the names that it may have.  Empty: it takes the first output, whatever its name is."""
-    read: Callable[..., np.ndarray]
-    """The input's size, and the tensors -> all candidates, [N, 6].  Raises ValueError for other shapes."""
+    read: Callable[..., np.ndarray | _Candidates]
+    """The input's size, and the tensors -> all candidates, as [N, 6] if each has one class.  Raises ValueError for other shapes."""
     has_duplicates: bool
     """Whether it needs non-maximum suppression."""
     classes: tuple[int, int] | None = None
@@ -52,13 +65,20 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) ->
         raise InvalidTensor(unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS)))
     layout = LAYOUTS[reading.boxes]
     try:
-        found = layout.read(size, *(outputs[index].astype(np.float64) for index in reading.outputs))
+        found = layout.read(size, *(outputs[index] for index in reading.outputs))
+        if isinstance(found, _Candidates):
+            found = found.choose_classes(reading.min_confidence)
     except (ValueError, IndexError, TypeError) as exc:
         shapes = ", ".join(str(list(tensor.shape)) for tensor in outputs)
         raise InvalidTensor(f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}") from exc
-    found = found[found[:, 5] > reading.min_confidence]
+    found = found[found[:, 5] > reading.min_confidence].astype(np.float64)
     found = found[np.argsort(-found[:, 5], kind="stable")]
     return (_without_duplicates(found, reading.max_overlap) if reading.max_overlap < 1 else found).astype(np.float32)
+
+
+def are_objects(tensors: Sequence[np.ndarray]) -> bool:
+    """Whether the tensors of a message are one result of `find_objects`."""
+    return [(tensor.dtype, tensor.shape[1:]) for tensor in tensors] == [(np.float32, (6,))] and bool(np.isfinite(tensors[0]).all())
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
@@ -101,17 +121,17 @@ def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
 # Layouts
 
 
-def _yolov8(size: Size, output: np.ndarray) -> np.ndarray:
+def _yolov8(size: Size, output: np.ndarray) -> _Candidates:
     rows = _table(output).T
-    return _most_likely(_corners(rows[:, :4]), _checked(rows[:, 4:]))
+    return _Candidates(_corners(rows[:, :4]), _checked(rows[:, 4:]))
 
 
-def _yolov5(size: Size, output: np.ndarray) -> np.ndarray:
+def _yolov5(size: Size, output: np.ndarray) -> _Candidates:
     rows = _table(output)
-    return _most_likely(_corners(rows[:, :4]), _checked(rows[:, 4:5]) * _checked(rows[:, 5:]))
+    return _Candidates(_corners(rows[:, :4]), _checked(rows[:, 4:5]) * _checked(rows[:, 5:]))
 
 
-def _yolox(size: Size, output: np.ndarray) -> np.ndarray:
+def _yolox(size: Size, output: np.ndarray) -> _Candidates:
     """Centres are relative to their cell, and sizes are logarithms.  Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1."""
     rows = _table(output)
     cells = yolo_cells(size)
@@ -124,18 +144,18 @@ def _rows(size: Size, output: np.ndarray) -> np.ndarray:
     return np.column_stack([x1, y1, x2, y2, classes, _checked(confidences, UNUSED_ROW)])
 
 
-def _detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> np.ndarray:
-    return _most_likely(_in_pixels(_corners(_table(boxes)), size), softmax(_table(logits))[:, :-1])
+def _detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
+    return _Candidates(_in_pixels(_corners(_table(boxes)), size), softmax(_table(logits))[:, :-1])
 
 
-def _rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> np.ndarray:
-    return _most_likely(_in_pixels(_corners(_table(boxes)), size), sigmoid(_table(logits)))
+def _rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
+    return _Candidates(_in_pixels(_corners(_table(boxes)), size), sigmoid(_table(logits)))
 
 
-def _ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> np.ndarray:
+def _ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
     probabilities = _checked(_table(scores)).copy()
     probabilities[:, 0] = 0
-    return _most_likely(_in_pixels(_table(boxes), size), probabilities)
+    return _Candidates(_in_pixels(_table(boxes), size), probabilities)
 
 
 def _tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
@@ -157,7 +177,7 @@ def _table(tensor: np.ndarray) -> np.ndarray:
     """[1, A, B] or [A, B] -> [A, B]"""
     if tensor.ndim < 2:
         raise ValueError("expected a table")
-    return tensor.reshape(tensor.shape[-2:])
+    return tensor.reshape(tensor.shape[-2:]).astype(np.float32, copy=False)
 
 
 def _checked(probabilities: np.ndarray, lowest: float = -0.1) -> np.ndarray:
@@ -176,10 +196,6 @@ def _corners(boxes: np.ndarray) -> np.ndarray:
 def _in_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
     height, width = size
     return corners * [width, height, width, height]
-
-
-def _most_likely(corners: np.ndarray, probabilities: np.ndarray) -> np.ndarray:
-    return np.column_stack([corners, probabilities.argmax(axis=1), probabilities.max(axis=1)])
 
 
 _DETR_OUTPUTS = (("logits", "pred_logits"), ("pred_boxes", "boxes"))

@@ -160,6 +160,7 @@ class ServerMachine:
             decision=work.decision,
             tenant=work.tenant,
             fresh=work.fresh,
+            wants_objects=work.wants_objects,
         )
         at_s = event.at_s
         node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)

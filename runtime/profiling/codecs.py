@@ -94,8 +94,10 @@ def plain_bytes(manifest: Manifest, variant: str) -> tuple[int, ...]:
 
 
 def result_bytes(manifest: Manifest) -> int:
-    """Size of a Result message."""
+    """Size of a Result message.  That of a detector has ten objects."""
     answer = _zeros(next(iter(manifest.variants.values())).outputs[-1])
+    if manifest.is_detector:
+        answer = [np.zeros((10, 6), np.float32)]
     return num_bytes(to_frames(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), answer))
 
 

@@ -271,6 +271,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """Index of the worker that computes it."""
     is_alone: bool = True
     """False if other jobs need the node's other cores. It then has one thread."""
+    wants_objects: bool = False
+    """As in Submit."""
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True):

@@ -40,6 +40,8 @@ class Task:
     tenant: str = ""
     fresh: bool = False
     """Whether caches and filters are skipped for it."""
+    wants_objects: bool = False
+    """As in Submit."""
     payload: Payload = NO_PAYLOAD
     input_bytes: int = 0
     """Size of the payload with which it arrived."""

@@ -170,6 +170,7 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
         answer = await client.infer(body, **options)
         return _file_response(answer, await _manifest_of(answer, manifest, client))
+    options["tensors"] = True
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
         raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")

@@ -28,6 +28,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """Lossy codec through which tensors pass after this cut; else identity."""
     lossy_cuts: tuple[int, ...] = ()
     """Cuts at which they pass through it."""
+    wants_objects: bool = False
+    """As in Submit."""
 
     def __post_init__(self) -> None:
         if self.exit < 0 or self.stage < 0:
@@ -39,7 +41,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
 
 
-def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0) -> Question:
+def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: bool = False) -> Question:
     """The question for the tensors of cut `stage` under a decision.
 
     Raises UnknownModel for an exit or a variant that the model does not have.
@@ -57,6 +59,7 @@ def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: i
         early_exit=decision.early_exit,
         codec=decision.codec if lossy_cuts else IDENTITY,
         lossy_cuts=lossy_cuts,
+        wants_objects=wants_objects,
     )
 
 

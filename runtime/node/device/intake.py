@@ -50,6 +50,8 @@ class Intake:
             )
         manifest = assigned.hosted.manifest
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
+        if submit.wants_objects and not (manifest.is_detector and (manifest.is_file(payload.specs) or payload.specs == manifest.inputs)):
+            raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
         if self._node.identity.tenancy.lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY:
@@ -80,10 +82,14 @@ class Intake:
             payload=event.payload,
             tenant=submit.tenant,
             fresh=submit.fresh,
+            wants_objects=submit.wants_objects,
         )
         self._node.pipeline.accept(task)
         manifest = assigned.hosted.manifest
         is_file = manifest.is_file(event.payload.specs)
+        stream = None
+        if submit.stream:
+            stream = StreamName(client_of(request_id), submit.tenant, assigned.hosted.key, submit.stream, submit.wants_objects)
         return DeviceRequest(
             task=task,
             submit=submit,
@@ -94,7 +100,7 @@ class Intake:
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
             max_similarity=self._max_similarity(submit),
-            stream=StreamName(client_of(request_id), submit.tenant, assigned.hosted.key, submit.stream) if submit.stream else None,
+            stream=stream,
         )
 
     def inspection(self, request: DeviceRequest) -> Inspect | None:

@@ -28,7 +28,7 @@ from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
-from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer
+from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
@@ -306,7 +306,7 @@ class DeviceMachine:
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
         result = (task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
-        answer = self._read(*result)
+        answer = read_objects(*result) if task.wants_objects else self._read(*result)
         if request.overdue is not None and task is request.overdue.task:
             if answer is None:  # the device goes on computing
                 self.node.pipeline.hold(request.task)

@@ -11,6 +11,7 @@ from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import best_class, has_declared_types, is_answer
+from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.messages import (
     LATENCY_BOUNDS_S,
     TIERS,
@@ -50,6 +51,15 @@ def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) ->
         return None
     prediction, confidence = best_class(manifest, tensors) or (None, None)
     return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
+
+
+def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitAnswer | None:
+    """The same for a request that wants a detector's objects."""
+    try:
+        is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
+    except MalformedMessage:
+        return None
+    return ExitAnswer(prediction=None, confidence=None, exit=exit) if is_valid else None
 
 
 def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload) -> bool:

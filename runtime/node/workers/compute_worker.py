@@ -16,10 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage
+from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidTensor, MalformedMessage, SystemFailure
 from drlctl.runtime.host.durations import BusyTime, ShortestDurations, SmoothedDurations
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.batching import affine_batch_s
+from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
@@ -149,7 +151,8 @@ class ComputeWorker:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             self._meter.add(self._engines[first.model], first.variant, stages, decodings[0], is_alone=first.is_alone)
         payloads = [
-            pack(tensors) if exit is not None else self._passed_on(row, tensors) for row, tensors in zip(rows, outputs, strict=True)
+            self._pack_answer(row, exit, tensors) if exit is not None else self._passed_on(row, tensors)
+            for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
@@ -176,6 +179,18 @@ class ComputeWorker:
             )
             for row, payload in zip(rows, payloads, strict=True)
         ]
+
+    def _pack_answer(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
+        """The outputs of an exit, or the objects in them. Broken outputs must not pass for a picture without objects."""
+        if not job.wants_objects:
+            return pack(outputs)
+        manifest = self._engines[job.model].manifest
+        if not is_answer(manifest, job.variant, exit, outputs):
+            raise SystemFailure("the detector's outputs have the wrong type or shape, or are not finite")
+        try:
+            return pack([find_objects(outputs, manifest.reading, manifest.frame[:2])])
+        except InvalidTensor as exc:  # the request is not to blame
+            raise SystemFailure(str(exc)) from exc
 
     def _passed_on(self, job: Run, tensors: Sequence[np.ndarray]) -> Payload:
         """The payload for the next node. The next model of a task gets a picture file as it came, unless the codec is for pictures."""

@@ -73,6 +73,7 @@ class Peer:
             budget_s=self.connection.budget_s(payload, task.expires_at_s, at_s),
             tenant=task.tenant,
             fresh=task.fresh,
+            wants_objects=task.wants_objects,
             version=task.hosted.version,
             attempt=self.abandoned.get(task.request_id, 0),
         )

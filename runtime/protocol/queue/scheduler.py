@@ -59,6 +59,7 @@ class Scheduler:
             payload=task.payload,
             codec=decision.codec,
             slowdown=self._identity.slowdown,
+            wants_objects=task.wants_objects,
         )
         self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
         return self._queue.offer(

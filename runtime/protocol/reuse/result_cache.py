@@ -14,6 +14,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import is_answer
+from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, question_of
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
@@ -74,7 +75,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
         if self._cache is None or task.fingerprint is None:
             return None
-        task.question = question_of(task.hosted.manifest, decision, tenant=task.tenant, stage=stage)
+        task.question = question_of(task.hosted.manifest, decision, tenant=task.tenant, stage=stage, wants_objects=task.wants_objects)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
             return None
@@ -89,7 +90,7 @@ class RequestCache:
         Answers of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
         """
         question = task.question if task.reused == "no" else None
-        answer = _answer(task.hosted.manifest, logits) if question is not None else []
+        answer = _answer(task.hosted.manifest, question, logits) if question is not None else []
         if self._cache is None or question is None or task.fingerprint is None or not answer:
             return
         if _may_answer(question, exit):
@@ -107,7 +108,7 @@ class RequestCache:
         if self._cache is None or hosted is None or len(stored.tensors) < 2:
             return False
         *answer, exit = stored.tensors
-        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not _fits(hosted.manifest, answer):
+        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not _fits(hosted.manifest, question, answer):
             return False
         sketcher = self._sketchers.get(hosted.key)
         if sketcher is None or len(key.sketch or b"") != sketcher.num_bytes:
@@ -125,16 +126,18 @@ class RequestCache:
         return {f"cache_{name}": value for name, value in counters.items()}
 
 
-def _answer(manifest: Manifest, logits: Payload) -> list[np.ndarray]:
+def _answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.ndarray]:
     """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
     try:
         tensors = unpack(logits).tensors
     except MalformedMessage:
         return []
-    return tensors if _fits(manifest, tensors) else []
+    return tensors if _fits(manifest, question, tensors) else []
 
 
-def _fits(manifest: Manifest, tensors: list[np.ndarray]) -> bool:
+def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:
+    if question.wants_objects:
+        return are_objects(tensors)
     if manifest.own_outputs:
         return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
     num_classes = len(manifest.classes)

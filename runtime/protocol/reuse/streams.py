@@ -36,6 +36,7 @@ class StreamName(NamedTuple):
     model: str
     """`HostedModel.key`."""
     stream: str
+    wants_objects: bool = False
 
 
 class Streams:
