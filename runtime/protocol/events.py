@@ -273,6 +273,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """False if other jobs need the node's other cores. It then has one thread."""
     wants_objects: bool = False
     """As in Submit."""
+    has_waited: bool = False
+    """Whether it was queued while all workers were busy."""
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True):

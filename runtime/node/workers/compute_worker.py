@@ -41,6 +41,8 @@ QUICK_BESIDE_OTHERS_S = 5e-4
 """The same while other jobs run or wait. Longer ones go to the threads, so that they use several cores."""
 
 
+HANDOVER_S = 5e-3
+"""On an emulated tier, a waiting job begins when the one before it ends. The host may start it this much later, and catch up."""
 Job = Run | RunBatch
 Done = Computed | ComputedBatch
 
@@ -76,6 +78,8 @@ class ComputeWorker:
         self._codecs = ShortestDurations()
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
         self._busy = BusyTime()
+        self._free_at_s = [0.0] * num_workers
+        """When the emulated tier has finished the last job of each worker."""
 
     def submit(self, job: Job) -> None:
         """Pass a job to the thread of its worker. The result appears in `done`."""
@@ -161,7 +165,12 @@ class ComputeWorker:
         if first.slowdown > 1:
             least_s = sum(map(self._least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
             codec_s = max(codec_s, first.slowdown * least_s)
-            overran = not self._pace(started_at_s + first.slowdown * (reference_s + least_s))
+            emulated_s = first.slowdown * (reference_s + least_s)
+            overran = time.perf_counter() - started_at_s >= emulated_s
+            if all(row.has_waited for row in rows):
+                started_at_s = max(self._free_at_s[first.worker], started_at_s - HANDOVER_S)
+            self._free_at_s[first.worker] = started_at_s + emulated_s
+            self._stopping.wait(started_at_s + emulated_s - time.perf_counter())
         finished_at_s = time.perf_counter()
         return [
             Computed(
@@ -227,14 +236,6 @@ class ComputeWorker:
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
         again = (lambda: _codec_s(job, unpack(job.payload), pack(tensors, payload.codec))) if took_s else None
         return self._codecs.add(key, took_s, again)
-
-    def _pace(self, until_s: float) -> bool:
-        """Wait until the emulated tier would be done; False if that time has passed already."""
-        rest_s = until_s - time.perf_counter()
-        if rest_s <= 0:
-            return False
-        self._stopping.wait(rest_s)
-        return True
 
 
 class DelayLine:

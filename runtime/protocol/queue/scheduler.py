@@ -60,6 +60,7 @@ class Scheduler:
             codec=decision.codec,
             slowdown=self._identity.slowdown,
             wants_objects=task.wants_objects,
+            has_waited=len(self._queue.running) >= self._identity.cores,
         )
         self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
         return self._queue.offer(
