@@ -29,6 +29,8 @@ demo: $(STAMP)  ## the main job: build, measure, train, compare in the simulator
 
 test: $(STAMP)  ## every test
 	@echo "== pytest $(ARGS)"
+	@# The tests start hundreds of processes, which would each compile drlctl where PYTHONDONTWRITEBYTECODE is set.
+	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
 	@$(BIN)/python -m pytest -n 2 $(ARGS)
 
 quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute

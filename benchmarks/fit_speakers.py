@@ -113,12 +113,12 @@ def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> N
         assert process.stdout is not None
         assert any(text in line for line in process.stdout), "a machine has not started; see the log"
 
-    await_line(start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7000"), b"drlctl join")
+    await_line(start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7003"), b"drlctl join")
     token = finish(start(*DRLCTL, "token", "new", "device", "--uses", len(speakers), *site)).split()[2]
     devices = []
     for number, folder in enumerate(speakers):
         own = ("--name", folder.name, "--data", f"{model}={folder}", "--allow-network", FACTORY, "--train-on", "cpu:1")
-        ports = ("--listen", f"tcp://127.0.0.1:{7100 + number}", "--http", f"127.0.0.1:{8100 + number}")
+        ports = ("--listen", f"tcp://127.0.0.1:{7200 + number}", "--http", f"127.0.0.1:{8100 + number}")
         devices.append(start("env", f"DRLCTL_MACHINE={folder.name}-{seed}", *DRLCTL, "join", token, *own, *ports))
     for device in devices:
         await_line(device, b"ready")

@@ -28,6 +28,8 @@ FloatArray = npt.NDArray[np.floating[Any]]
 RAW_FIELDS = (
     "device_backlog_s",
     "arrival_rate_per_s",
+    "uplink_answer_s",
+    "wan_answer_s",
     "uplink_delay_s",
     "wan_delay_s",
     "cloud_backlog_s",
@@ -93,6 +95,7 @@ class RawState:
     `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
     `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
+    The edge's cores include its gain from batches.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
     """
@@ -101,6 +104,8 @@ class RawState:
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
+    uplink_answer_s = _RawField()
+    wan_answer_s = _RawField()
     uplink_delay_s = _RawField()
     wan_delay_s = _RawField()
     cloud_backlog_s = _RawField()
@@ -232,6 +237,8 @@ def _values(observation: Observation) -> tuple[float, ...]:
     return (
         device.backlog_s,
         observation.arrival_rate_per_s,
+        uplink.expect_answer_s(observation.answer_bytes),
+        wan.expect_answer_s(observation.answer_bytes),
         uplink.delay_s,
         wan.delay_s,
         cloud.backlog_s,
@@ -271,4 +278,4 @@ def _contention(observation: Observation) -> tuple[float, ...]:
 
 def _machines(observation: Observation) -> tuple[float, float, float, float]:
     device, edge, _ = observation.nodes
-    return edge.time_factor, device.time_factor, edge.cores, device.cores
+    return edge.time_factor, device.time_factor, edge.cores * edge.batch_gain, device.cores

@@ -225,8 +225,8 @@ def _fastest_s(cost_model: CostModel, scenario: Scenario) -> float:
     idle = RawState.empty(1)
     topology = scenario.topology
     idle.deadline_s = cost_model.deadline_s
-    idle.uplink_rate_bytes_per_s = median_rate(topology.uplink, cost_model.uplink, "uplink", "up")
-    idle.wan_rate_bytes_per_s = median_rate(topology.wan, cost_model.wan, "wan", "up")
+    idle.uplink_rate_bytes_per_s = median_rate(topology.uplink, cost_model.uplink, "uplink")
+    idle.wan_rate_bytes_per_s = median_rate(topology.wan, cost_model.wan, "wan")
     idle.uplink_delay_s = topology.uplink.delay_s if topology.uplink.emulated else cost_model.uplink.delay_s
     idle.wan_delay_s = topology.wan.delay_s if topology.wan.emulated else cost_model.wan.delay_s
     return float(Predictor(cost_model).predict(idle).latency_s.min())

@@ -121,8 +121,8 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def resampling(self) -> Image.Resampling:
-        """Pillow's filter."""
-        return Image.Resampling[self.interpolation.replace("draft", "bilinear").upper()]
+        """Pillow's filter, or its nearest one."""
+        return Image.Resampling[self.interpolation.replace("draft", "bilinear").replace("opencv", "bilinear").upper()]
 
     def check_normalisation(self, channels: int) -> None:
         """Raise InvalidConfig unless mean and std fit the scale, and pictures with so many channels."""

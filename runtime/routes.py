@@ -55,8 +55,8 @@ class Route:
     reaches_cloud: bool = False
     is_direct: bool = False
     """Whether the server of `edge` is the cloud."""
-    cores: int = 1
-    """Of the edge, like the following."""
+    cores: float = 1.0
+    """Of the edge, times its gain from batches."""
     num_own: int = 0
     """Unfinished requests of this device."""
     edge_jobs: float = 0.0

@@ -204,7 +204,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A further link from each device straight to the cloud, which is one more route. Default: all routes pass an edge."""
     routing: Routing | None = None
     """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
-    Default: `price` with `edges` or `cloud_uplink`, else `home`."""
+    Default: `price`, which uses all edges."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
@@ -275,7 +275,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def routing_in_force(self) -> Routing:
         """`routing`, or its default."""
-        return self.routing or ("price" if self.edges or self.cloud_uplink else "home")
+        return self.routing or "price"
 
     @property
     def has_direct_route(self) -> bool:

@@ -31,8 +31,8 @@ from drlctl.envs.objective import Objective
 WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
 COST_OF_MISS = 3.8
 """Cost of a missed request in the units of the generalist, without its energy: that of the scenario `congested`."""
-SHRINKAGE = 0.5
-"""Factor on the learned corrections.  In other worlds than those of the training, half of them save nearly as much, and do less harm."""
+SHRINKAGE = 0.3
+"""Factor on the learned corrections.  They were learned for a rule that ignored risk, and in 32 simulated worlds more of them cost more."""
 
 
 def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:

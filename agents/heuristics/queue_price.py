@@ -9,6 +9,8 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
 which `queue-price-tuned` uses.
 
+The price of a second includes the misses that a delay causes.  The edge's factor counts in full only if others use that edge too.
+
 If a device gets far more requests than it could compute, most of them go elsewhere whatever this one does.  Without tuning, the
 fastest decision on the device then becomes free, and the others pay only for what they take beyond it.
 
@@ -21,6 +23,7 @@ problem with queue-specific job sizes", European Journal of Operational Research
 from __future__ import annotations
 
 import msgspec
+import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.envs.cost.model import CostModel
@@ -35,8 +38,9 @@ class QueuePrice(Rule):
         super().__init__(name, catalogue)
 
     def values(self, raw: RawState) -> FloatArray:
-        """[D, N] predicted costs for this request and later ones."""
-        return self.predictor.cost_with_queues(self.predictor.run(raw))
+        """[D, N] predicted costs for this request and later ones; infinite for decisions that make no sense."""
+        timeline = self.predictor.run(raw)
+        return np.where(self.predictor.find_sensible(raw, timeline), self.predictor.cost_with_queues(timeline), np.inf)
 
 
 def untuned(cost_model: CostModel) -> CostModel:

@@ -337,7 +337,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = schema_of(manifest.cost_model)
     if (number := _number_of(manifest.features)) > _number_of(schema):
         raise InvalidBundle(newer_file_text(where, f"features {number} against {_number_of(schema)}"))
-    if manifest.features.replace(_LOADING, "") != schema:
+    if manifest.features.replace(_LOADING, "") not in (schema, schema.replace("2", "1")):  # version 2 only predicts the same things better
         raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
     num_state = len(state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS) + manifest.features.count(_LOADING)

@@ -58,7 +58,7 @@ def hardware_of(scenario: Scenario, profile: Profile) -> Hardware:
     """The hardware of a scenario and a profile that fit (envs/pairing.py)."""
     links = {
         name: Link(
-            rate_bytes_per_s=median_rate(config, measured, name, "up"),
+            rate_bytes_per_s=median_rate(config, measured, name),
             delay_s=config.delay_s if config.emulated else measured.delay_s,
             emulated=config.emulated and profile.speeds is None,  # else the scenario has a model of the measured link
         )

@@ -1,8 +1,8 @@
 """Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in simulated episodes.
 
 The cross-entropy method draws factors from a log-normal distribution, keeps the best quarter, and fits the distribution to them.  All
-factors of a round are simulated at once, on the same episodes.  At the end the result is compared on other episodes with factors 1, with
-factors 0, which are greedy, and with high prices of the edge.  So the tuned rule is not worse than any of them,
+factors of a round are simulated at once, on the same episodes.  At the end the result is compared on other episodes with the usual factors,
+with factors 1 and 0, and with high prices of the edge.  So the tuned rule is not worse than any of them,
 up to the error of the simulation.  Few rounds can stop far from the best factors, so single factors are then changed in large steps, as
 long as that saves cost.
 
@@ -13,7 +13,8 @@ Source: Rubinstein, "The cross-entropy method for combinatorial and continuous o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -61,25 +62,33 @@ _FIRST_MARGIN = 0.3
 """The usual one is 0, from which a search in logarithms cannot start."""
 
 
-def with_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
-    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors."""
+def with_queue_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
+) -> Scenario:
+    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors.
+
+    `varied_share` of the episodes have other links and loads.  Without them, the factor of a queue that never fills can have any value.
+    """
     if scenario.queue_factors is not None or scenario.fleet_factors is not None:
         return scenario
     if scenario.topology.num_devices > 1:
-        queue_factors, fleet_factors = tuned_fleet_factors(scenario, profile, decisions)
+        queue_factors, fleet_factors = tuned_fleet_factors(scenario, profile, decisions, varied_share)
         return msgspec.structs.replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return msgspec.structs.replace(scenario, queue_factors=tuned_factors(scenario, profile, decisions))
+    return msgspec.structs.replace(scenario, queue_factors=tuned_factors(scenario, profile, decisions, varied_share))
 
 
-def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> QueueFactors:
+def tuned_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
+) -> QueueFactors:
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if event_driven_features(scenario) else _FAST
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
-    centre, seeds = _search(scenario, profile, decisions, _START, _SPREAD, effort)
-    rivals = np.array([centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
-    found = rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()]
+    simulate = partial(mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    centre, seeds = _search(simulate, _START, _SPREAD, effort)
+    rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
+    found = rivals[simulate(rivals, seeds).argmin()]
     for _ in range(effort.max_steps):
-        costs = mean_costs(scenario, profile, decisions, found * _STEPS, seeds)
+        costs = simulate(found * _STEPS, seeds)
         if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
             break
         found = found * _STEPS[costs.argmin()]
@@ -88,22 +97,23 @@ def tuned_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Deci
 
 
 def tuned_fleet_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> tuple[QueueFactors, FleetFactors]:
     """The same for a scenario with several devices."""
     effort = _SLOW if event_driven_features(scenario) else msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
     num_episodes, num_final = (scenario.episodes_like(num) for num in (effort.num_episodes, effort.num_final))
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
+    simulate = partial(mean_costs, scenario, profile, decisions, varied_share=varied_share)
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
-    centre, seeds = _search(scenario, profile, decisions, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
+    centre, seeds = _search(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
-    device, uplink, edge, *of_fleet = _rounded(rivals[mean_costs(scenario, profile, decisions, rivals, seeds).argmin()])
+    device, uplink, edge, *of_fleet = _rounded(rivals[simulate(rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)
 
 
 def _search(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], start: Sequence[float], first_spread: float, effort: _Effort
+    simulate: Callable[[FloatArray, range], FloatArray], start: Sequence[float], first_spread: float, effort: _Effort
 ) -> tuple[FloatArray, range]:
     """The factors of the cross-entropy method, and the seeds of the comparison at the end."""
     rng = np.random.default_rng(0)
@@ -112,7 +122,7 @@ def _search(
     spread = np.full(len(start), first_spread)
     for _ in range(effort.num_rounds):
         drawn = centre + spread * rng.standard_normal((effort.num_factors, len(start)))
-        costs = mean_costs(scenario, profile, decisions, np.exp(drawn), range(seed, seed + effort.num_episodes))
+        costs = simulate(np.exp(drawn), range(seed, seed + effort.num_episodes))
         best = drawn[costs.argsort()[: effort.num_factors // 4]]
         centre = best.mean(axis=0)
         spread = best.std(axis=0)
@@ -125,17 +135,25 @@ def _rounded(factors: FloatArray) -> list[float]:
 
 
 def mean_costs(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: Sequence[int]
+    scenario: Scenario,
+    profile: Profile,
+    decisions: Sequence[Decision],
+    factors: FloatArray,
+    seeds: Sequence[int],
+    varied_share: float = 0.0,
 ) -> FloatArray:
     """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `cost_with_queues`."""
-    sim = simulator_class(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
+    sim = simulator_class(scenario)(
+        scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1, varied_share=varied_share
+    )
     predictor = Predictor(sim.cost_model, np.float32)
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
     raw = sim.reset(np.tile(seeds, len(factors)))
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
-        costs = predictor.cost_with_queues(predictor.run(raw), each)
-        step = sim.step(np.where(predictor.allowed(raw).T, costs, np.inf).argmin(axis=0))
+        timeline = predictor.run(raw)
+        costs = predictor.cost_with_queues(timeline, each)
+        step = sim.step(np.where(predictor.find_sensible(raw, timeline), costs, np.inf).argmin(axis=0))
         cost = cost + step.job_reward - step.reward
         raw = step.raw
     means: FloatArray = cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests

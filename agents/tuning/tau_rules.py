@@ -59,7 +59,7 @@ class TauTuner:
         self._fit = scenario.fit
         self._workload = scenario.workload
         self._episode_s = scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
-        self._median_bytes_per_s = median_rate(scenario.topology.uplink, profile.uplink, "uplink", "up")
+        self._median_bytes_per_s = median_rate(scenario.topology.uplink, profile.uplink, "uplink")
 
     def fixed(self) -> TauControl:
         """The best of the job's taus."""

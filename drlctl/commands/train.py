@@ -62,7 +62,8 @@ def command(
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
-    With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.  With --release,
+    With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.
+    It offers no policy that loses to the one in use.  With --release,
     the exit code is 1 if the trial withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
     tau; for that, the devices first try the job with each tau for up to `job.record_s`.
     """
@@ -87,6 +88,7 @@ def command(
     from drlctl.workflows.profiles.recorded_world import keep_world
     from drlctl.workflows.site_tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
+    from drlctl.workflows.training.site_offer import may_offer
 
     folder = _folder(out, resume=resume, overwrite=overwrite)
     decisions = None
@@ -100,7 +102,7 @@ def command(
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*training_notice(chosen))
     training = Training(
-        scenario=with_queue_factors(chosen, fitting, decisions),
+        scenario=with_queue_factors(chosen, fitting, decisions, chosen.training.varied_share if site else 0.0),
         profile=fitting,
         algo=algo,
         seed=seed,
@@ -116,12 +118,15 @@ def command(
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
         _print_results(best, results)
-    if found is not None and release:
+    is_offered = found is None or may_offer(found, Path(best.bundle))
+    if found is not None and release and is_offered:
         _release(found.folder, best, as_json=as_json)
     elif as_json:
-        _print_json(training, results)
-    else:
+        _print_json(training, results, best if is_offered else None)
+    elif is_offered:
         print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
+    else:
+        print_text("The policy in use is clearly cheaper, so there is nothing to release.")
 
 
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
@@ -152,15 +157,17 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     return free
 
 
-def _print_json(training: Training, results: list[Trained]) -> None:
+def _print_json(training: Training, results: list[Trained], offered: Trained | None) -> None:
+    from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.simulation.supported import not_trained_on
 
     shown = [
         {
             "bundle": one.bundle,
-            "digest": one.digest,
+            "digest": load_bundle(Path(one.bundle)).manifest.digest,
             "scores": one.scores,
             "is_rule": one.is_rule,
+            "is_offered": one is offered,
             "seconds": one.seconds,
             "not_modelled": not_trained_on(training.scenario),
         }

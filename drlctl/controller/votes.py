@@ -14,10 +14,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-PAIR_REQUESTS, PAIR_S = 15, 30.0
+PAIR_REQUESTS, PAIR_S = 15, 12.0
 """Each mean of a pair is of at least so many requests.  After so much time, one is enough."""
 NUM_PAIRS, MAX_PAIRS = 12, 72
 """A device votes from the first number on.  While its costs leave doubt, or devices disagree, it goes on measuring up to the second."""
+LONGEST_S = 360.0
+"""After this time, NUM_PAIRS are enough for a final vote."""
 TOLERANCE = 0.1
 """Share by which the candidate's measured cost may be higher.  Equal costs pass, and costs that are higher by twice this share fail."""
 T_999 = 4.025
@@ -133,24 +135,27 @@ class Voter(msgspec.Struct, kw_only=True):
             self.pairs.append(pair)
             self.measured_at_s = at_s
             self.num_reported = 0
-            self.vote = trial_vote(self.pairs)
+            self.vote = trial_vote(self.pairs, at_s)
         elif self.num_reported >= LEFT_OUT_REQUESTS:
             self.vote = Vote(False, "its policy fails, is too slow, or chooses what is not allowed; the log of the device says which")
         self.unfinished = TurnPair()
         self.num_decided = 0
 
 
-def trial_vote(pairs: Sequence[TurnPair]) -> Vote | None:
+def trial_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     """The vote on measured pairs; None if more are needed."""
     if len(pairs) < EARLY_PAIRS:
         return None
-    present, candidate, error = _compared([(pair.present.mean_cost, pair.candidate.mean_cost) for pair in pairs])
+    is_final = len(pairs) >= MAX_PAIRS or (len(pairs) >= NUM_PAIRS and at_s >= LONGEST_S)
+    costs = [(pair.present.mean_cost, pair.candidate.mean_cost) for pair in pairs]
+    if is_final:  # doubt no longer delays the vote, so one outage must not decide it
+        costs = sorted(costs, key=lambda both: both[1] - both[0])[1:-1]
+    present, candidate, error = _compared(costs)
     reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
     if candidate > present * (1 + EARLY_TOLERANCE) + T_999 * error:
         return Vote(False, reason)
     if len(pairs) < NUM_PAIRS:
         return None
-    is_final = len(pairs) >= MAX_PAIRS
     failed, now_failed, failed_error = _compared([(_failed_share(pair.present), _failed_share(pair.candidate)) for pair in pairs])
     if now_failed > failed + T_999 * failed_error:
         return Vote(False, f"{now_failed:.1%} of its requests fail, against {failed:.1%}", is_final)

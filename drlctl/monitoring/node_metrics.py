@@ -22,7 +22,7 @@ EVENTS: dict[str, str] = {
     "bad_decisions": "A decision could not be carried out, and was replaced.",
     "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was refused, and a policy's was replaced.",
     "loss_not_allowed": "A decision could have changed more answers than the owner allows, and was replaced.",
-    "decided_again": "A request was lost with a node above, and decided again.",
+    "decided_again": "A node above lost, refused or failed a request, which was then decided again.",
     "overdue": "The answer from above was overdue, so the device began to compute the request too.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",

@@ -18,11 +18,11 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
 from drlctl.envs.cost.comparison import RequestComparer, Times
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.ranges import LinkRange
@@ -30,7 +30,20 @@ from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import PARTS, PATH, TIERS, Decision, DeviceReport, Drift, LinkView, NodeTelemetry, Observation, Part, Tier
+from drlctl.runtime.messages import (
+    PARTS,
+    PATH,
+    TIERS,
+    Decision,
+    DeviceReport,
+    Drift,
+    Ended,
+    LinkView,
+    NodeTelemetry,
+    Observation,
+    Part,
+    Tier,
+)
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
@@ -58,6 +71,7 @@ NUM_ARRIVALS = 64
 """The load is measured over so many requests."""
 SHORTEST_S = 1e-6
 LINKS: tuple[Part, Part] = ("uplink", "wan")
+CONDITIONS = frozenset({*LINKS, "load"})
 
 
 class _Samples:
@@ -112,8 +126,10 @@ class DriftWatch:
         self._arrived_at_s: deque[float] = deque(maxlen=NUM_ARRIVALS)
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
+        self._has_answered: dict[Part, bool] = {}
+        """At its last request.  If not, it may be far slower than it was measured."""
         self._began_at_s: dict[Part, float] = {}
-        self.rule = QueuePrice(self._model)
+        self._rule: QueuePrice | None = None
         self.drift: tuple[Drift, ...] = ()
         """The parts with enough samples."""
         self.beyond: frozenset[Part] = frozenset()
@@ -140,7 +156,15 @@ class DriftWatch:
             self._samples[tier] = _Samples()
             self._factors[tier] = 1.0
         self._samples["latency"] = _Samples()
-        self.rule = QueuePrice(self._model.slowed(self._factors))
+        self._rule = None
+
+    @property
+    def rule(self) -> QueuePrice:
+        """The queue price with the present speeds.  Tuned factors hold only for the links and loads of the training."""
+        if self._rule is None:
+            model = self._model.slowed(self._factors)
+            self._rule = QueuePrice(untuned(model) if self.beyond & CONDITIONS else model)
+        return self._rule
 
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Take in a report."""
@@ -153,17 +177,24 @@ class DriftWatch:
             if link.age_s < LINK_AGE_S:
                 self._samples[part].add(link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
         self._read_load(report, at_s)
-        for ended in report.ended:
+        compared: Iterable[Ended] = report.ended
+        if self._model.speeds is not None:  # the nodes report changes anyway, and a comparison takes half as long as a decision
+            compared = {ended.decision: ended for ended in compared if ended.status in ("ok", "deadline")}.values()
+        for ended in compared:
             is_own = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
             if is_own and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
                 for part, times in self._comparison.times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
+                    self._has_answered[part] = ended.status == "ok"
         lost = PATH[max(1, 2 * len(report.nodes) - 1) :]
         for part, samples in self._samples.items():
             samples.forget_unless_since(at_s - (WINDOW_S if part in lost else FORGET_S))
         self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
+        before = self.beyond
         self.beyond = frozenset(drift.part for drift in self.drift if drift.is_beyond_limit)
+        if (before ^ self.beyond) & CONDITIONS:
+            self._rule = None
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
         self._correct()
 
@@ -211,7 +242,8 @@ class DriftWatch:
         ratios = {drift.part: drift.ratio for drift in self.drift if self.beyond}
         factors = {tier: ratios.get(tier, 1.0) for tier in TIERS}
         if any(abs(math.log(factors[tier] / self._factors[tier])) > (0.2 if self.beyond else 0.0) for tier in TIERS):
-            self._factors, self.rule = factors, QueuePrice(self._model.slowed(factors))
+            self._factors = factors
+            self._rule = None
 
     def __call__(self, observation: Observation) -> Decision:
         """The rule's decision; during drift now and then one that measures an unused tier.  Raises NoDecision."""
@@ -233,6 +265,7 @@ class DriftWatch:
         fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
         if not self._may_risk(tier):
             fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
+            fits &= tier not in self.beyond or self._has_answered.get(tier, True)
         return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())] if fits.any() else None
 
     def _may_risk(self, tier: Tier) -> bool:

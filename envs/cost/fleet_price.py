@@ -62,20 +62,20 @@ class FleetPrice:
         self._cost_model = cost_model
         objective = cost_model.objective
         edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
-        self._prices = (objective.latency_per_s * np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s])).astype(dtype)
+        self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
         self._of_miss = ((objective.miss + objective.error) * (cost_model.mean("uplink_bytes")[:, None] > 0)).astype(dtype)
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """Those of the cost model."""
 
     def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
-        """[D, N] the price of the time that other devices lose."""
+        """[D, N] the seconds that other devices lose."""
         jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := machine_factors(self._cost_model, raw)) is not None:
             jobs[0] *= machines[2]
-        prices: FloatArray = self._prices @ jobs.astype(self._prices.dtype)
-        return prices
+        lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
+        return lost_s
 
     def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
         """[D, N] the price of a miss that is not predicted.  `margin` [N] is a share of the deadline.

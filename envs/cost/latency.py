@@ -253,7 +253,7 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + computing["edge"]
     at_cloud = at_wan + column["wan_bytes"] * row["wan_pace"] + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
-    uplink_back, wan_back = compute_returns_s(model, uses, row)
+    uplink_back, wan_back = compute_returns_s(uses, row)
 
     return {
         "device_late": uses["device"] * row["device_backlog_s"],
@@ -265,11 +265,11 @@ def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> d
     }
 
 
-def compute_returns_s(model: CostModel, uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
+def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
     """The times of the answer's way back on uplink and wan: [V, COLUMNS] each, or with Inputs [V, N]."""
     return (
-        uses["uplink"] * (row["uplink_delay_s"] + model.result_bytes / model.uplink_down_bytes_per_s * row["one"]),
-        uses["wan"] * (row["wan_delay_s"] + model.result_bytes / model.wan_down_bytes_per_s * row["one"]),
+        uses["uplink"] * (row["uplink_delay_s"] + row["uplink_answer_s"]),
+        uses["wan"] * (row["wan_delay_s"] + row["wan_answer_s"]),
     )
 
 

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.cost.exit_paths import FACTS, decoding_tiers, exit_paths_of, late_error
-from drlctl.envs.cost.ranges import LinkRange, link_range, median_rate, shortest_gap_s
+from drlctl.envs.cost.ranges import LinkRange, link_range, shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
@@ -94,9 +94,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     uplink: LinkProfile
     """Measured without load."""
     wan: LinkProfile
-    uplink_down_bytes_per_s: float
-    """Median rate towards the device."""
-    wan_down_bytes_per_s: float
+    uplink_down_bytes_per_s: float = 0.0
+    """Only older bundles have this and the next, and their digests contain them."""
+    wan_down_bytes_per_s: float = 0.0
     objective: Objective
     compute_power: ComputePower
     radio_power: RadioPower
@@ -165,9 +165,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             raise InvalidProfile(
                 f"cost model: similarity has {len(self.similarity)} entries for {len(self.decisions)} decisions, needs one each or none"
             )
-        for name in ("uplink_down_bytes_per_s", "wan_down_bytes_per_s", "deadline_s"):
-            if not (math.isfinite(getattr(self, name)) and getattr(self, name) > 0):
-                raise InvalidProfile(f"cost model: {name} must be finite and > 0, got {getattr(self, name)}")
+        if not 0 < self.deadline_s < math.inf:
+            raise InvalidProfile(f"cost model: deadline_s must be finite and > 0, got {self.deadline_s}")
         for name, value in (("result_bytes", self.result_bytes), *msgspec.structs.asdict(self.overheads).items()):
             if not (math.isfinite(value) and value >= 0):
                 raise InvalidProfile(f"cost model: {name} must be finite and >= 0, got {value}")
@@ -389,8 +388,6 @@ def build_cost_model(
         overheads=profile.overheads,
         uplink=profile.uplink,
         wan=profile.wan,
-        uplink_down_bytes_per_s=median_rate(topology.uplink, profile.uplink, "uplink"),
-        wan_down_bytes_per_s=median_rate(topology.wan, profile.wan, "wan"),
         objective=scenario.objective,
         compute_power=topology.compute_power,
         radio_power=topology.radio_power,

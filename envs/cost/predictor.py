@@ -21,7 +21,7 @@ So the latency needs one matrix product (envs/cost/latency.py) and one maximum.
 These are computed for each exit path (envs/cost/exit_paths.py).  Latency, probability of a miss, and cost of a decision are the means
 over its exit paths.
 
-The cost is the price (envs/objective.py) of the expected quantities.  A predicted miss ends at the deadline and counts as a wrong answer.
+The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
 A late cascade also ends then, but with the answer of its first model, if the device has computed that in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
@@ -54,11 +54,12 @@ from drlctl.envs.cost.latency import (
     uses_of,
 )
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.objective import is_linear, price
+from drlctl.envs.cost.risk import estimate_miss
+from drlctl.envs.objective import Objective, is_linear, price
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.energy.model import request_energy_joules
 from drlctl.runtime.energy.radio import waking
-from drlctl.runtime.messages import Observation
+from drlctl.runtime.messages import Decision, Observation
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -70,6 +71,19 @@ and of a device that is slower than the usual one."""
 OVERLOAD, OVERLOAD_POWER = 2.0, 4
 """A device is overloaded if it gets this many times the requests that its fastest decision could answer.  The untuned price of that
 decision then falls with this power of the load.  These were the best of four pairs in 41 simulated worlds."""
+DELAY_SHARE, MISSES_PER_DEADLINE = 0.5, 2 / 15
+"""A delay of another request costs this share of its latency's price, and so many misses if it is as long as the deadline.
+With the default weights and a deadline of 0.2 s, the two parts are equal."""
+SHORTEST_DEADLINE_S = 1e-3
+ROUNDING = 1e-5
+"""Relative error of a cost in float32."""
+EDGE_ALONE, EDGE_PER_LOAD = 0.15, 1.5
+"""The share of the edge's queue factor that counts without other users, and the further share for each unit of their load, up to all."""
+LINK_WEIGHT = 2.0
+"""A second on a link counts so many further times in the comparison of a decision with plain offloading, because others wait for it."""
+HOPELESS = 0.5
+"""A decision is hopeless if its probability of a miss is this much higher than that of the cheapest one.
+These constants did best among about ten sets in 32 simulated worlds."""
 
 
 class ExpectedQuantities(NamedTuple):
@@ -93,7 +107,7 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
 
     latency_s: FloatArray
     miss: FloatArray
-    """Probability of a miss: the share of the exit paths whose predicted latency exceeds the deadline."""
+    """Probability of a miss (envs/cost/risk.py)."""
     energy_joules: FloatArray
     cost: FloatArray
     """Expected price."""
@@ -136,7 +150,6 @@ class Timeline:
         self.cost_by_decision = self.cost[:, None]
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
         self.deadlines = Operand(self.inputs["deadline_s"], self.latency_s.shape)
-        self.late: BoolArray = np.empty((num_rows, num), np.bool_)
         self.more_bytes: FloatArray | None = None
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
         self.of_tensors: FloatArray | None = None
@@ -172,7 +185,11 @@ class Predictor:
         """[V, 1, CHARGES]; None if the price is not linear in the quantities."""
         if is_linear(cost_model.objective):
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
-        self._queue_prices = (cost_model.objective.latency_per_s * np.array(cost_model.queue_factors)).astype(dtype)
+        self._sends = self.uses["uplink"].astype(dtype)
+        self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
+        self._plain = np.array([_find_plain(cost_model, decision) for decision in cost_model.decisions])
+        objective = cost_model.objective
+        self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _without_links(cost_model)
@@ -227,13 +244,12 @@ class Predictor:
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.deadlines.refresh()
-        np.greater(timeline.latency_s, deadlines, out=timeline.late)
-        np.copyto(timeline.miss, timeline.late)
+        timeline.miss[:] = estimate_miss(timeline.inputs, self._sends, timeline.latency_s, timeline.wait_s, timeline["uplink_s"])
         if self._late_change is not None:
             own_s = self._unsure_after_s * timeline.inputs["device_time"] + self.cost_model.overheads.base_s
-            is_saved = timeline.late & (timeline["device_late"] + own_s <= deadlines)
-            timeline.miss -= is_saved
-            np.multiply(is_saved, self._late_change, out=timeline.error_change)
+            saved = timeline.miss * (timeline["device_late"] + own_s <= deadlines)
+            timeline.miss -= saved
+            np.multiply(saved, self._late_change, out=timeline.error_change)
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         np.copyto(timeline.sending, timeline["uplink_s"])
         if self._radio is not None:
@@ -265,15 +281,17 @@ class Predictor:
     def with_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
         """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `cost_with_queues`."""
         raw = timeline.contended
-        prices = self._queue_prices if factors is None else self.cost_model.objective.latency_per_s * factors[:3]
+        second = price_delay(self.cost_model.objective, timeline.inputs["deadline_s"])
+        prices = second * (self._queue_factors if factors is None else factors[:3])
+        prices[2] *= np.minimum(EDGE_ALONE + EDGE_PER_LOAD * timeline.inputs["mean_neighbours_load"], 1.0)
         if raw is None or raw.contention is None:
             return timeline.cost, timeline.cost + _of_later(timeline, prices)
         of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
         crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
-        cost = timeline.cost + self._fleet.of_others(raw, of_fleet)
+        cost = timeline.cost + second * self._fleet.of_others(raw, of_fleet)
         margin = margin_of(raw.contention, crowd, of_fleet)
         cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
-        return cost, cost + _of_later(timeline, prices.reshape(3, -1) * (1 + self._crowd_factors * crowd))
+        return cost, cost + _of_later(timeline, prices * (1 + self._crowd_factors * crowd))
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
@@ -292,6 +310,20 @@ class Predictor:
         cloud = raw.cloud_reachable > 0
         allowed: BoolArray = ((edge | self._without_uplink) & (cloud | self._without_wan)).T
         return allowed if raw.max_similarity is None else allowed & (self.cost_model.known_similarity <= raw.max_similarity[:, None])
+
+    def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
+        """bool [D, N]: the allowed decisions, without detours and hopeless ones.  At least one allowed decision remains.
+
+        On a detour the device computes a part or encodes, although sending the plain input is faster and no dearer in any other respect.
+        """
+        allowed = self.allowed(raw).T
+        time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
+        rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - self._miss_prices * timeline.miss
+        is_detour = (time_s > time_s[self._plain]) & (rest + ROUNDING * timeline.cost >= rest[self._plain])
+        sensible = allowed & ~(is_detour & allowed[self._plain])
+        cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
+        sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(raw))] + HOPELESS
+        return sensible
 
     def predict(self, raw: RawState) -> Prediction:
         """Predict every decision in N states, in new arrays [N, D]."""
@@ -312,7 +344,7 @@ class Predictor:
         The parts are read from the matrix product.  Without waiting, a request reaches queue k at its backlog minus late(k), and is
         there until it reaches the next queue that it uses.
         """
-        uplink_back_s, wan_back_s = compute_returns_s(self.cost_model, self.uses, timeline.inputs)
+        uplink_back_s, wan_back_s = compute_returns_s(self.uses, timeline.inputs)
         reached_s = [timeline.latency_s - timeline.wait_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s]
         for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
             is_used = self.uses.get(queue, self.uses["wan"])
@@ -367,11 +399,24 @@ class _FileEffects:
         return None if input_bytes is None else np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
+def price_delay(objective: Objective, deadline_s: FloatArray) -> FloatArray:
+    """[N] the price of a second that another request waits: it is slower, and more likely to miss its deadline."""
+    of_miss = MISSES_PER_DEADLINE * (objective.miss + objective.error)
+    return DELAY_SHARE * objective.latency_per_s + of_miss / np.maximum(deadline_s, SHORTEST_DEADLINE_S)
+
+
+def _find_plain(cost_model: CostModel, decision: Decision) -> int:
+    """Index of the decision that sends the input as it is to the same last server; that of the decision itself if there is none."""
+    p, q = decision.cuts
+    end = cost_model.exit_ends[decision.exit]
+    plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
+    return cost_model.find(plain if p < end and (p or decision.codec != plain.codec) and plain in cost_model else decision)
+
+
 def _of_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
-    """[D, N] the imposed delays at these prices of a second, [3] or [3, N]."""
-    imposed_s = timeline.imposed_s
-    later: FloatArray = prices @ imposed_s.reshape(3, -1) if prices.ndim == 1 else (prices[:, None] * imposed_s).sum(axis=0)
-    return later.reshape(timeline.cost.shape)
+    """[D, N] the imposed delays at these prices of a second, [3, N]."""
+    later: FloatArray = np.einsum("qn,qdn->dn", prices, timeline.imposed_s)
+    return later
 
 
 def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

@@ -57,12 +57,11 @@ def delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
     return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
 
 
-def median_rate(config: LinkConfig, measured: LinkProfile, link: str, direction: str = "down") -> float:
-    """Median bytes per second towards the device, or away from it ("up").  For a real link it is the measured rate away from it."""
+def median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:
+    """Median bytes per second away from the device.  For a real link it is the measured rate."""
     if not config.emulated:
         return max(measured.rate_bytes_per_s, 1.0)
-    rate = config.down_rate if direction == "down" else config.rate
-    return float(np.median([draw_trace(rate, seed, link, direction) for seed in _RATE_SEEDS]))
+    return float(np.median([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS]))
 
 
 def shortest_gap_s(scenario: Scenario) -> float:

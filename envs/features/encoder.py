@@ -20,7 +20,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
-from drlctl.envs.observation_batch import ROW, RawState
+from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Observation
 
 if TYPE_CHECKING:
@@ -33,8 +33,8 @@ SLACK_ZOOM = 4.0
 
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
-    Field("edge_backlog", "reported work on the edge's queue", "T", 0, BOUND),
-    Field("cloud_backlog", "reported work on the cloud's queue", "T", 0, BOUND),
+    Field("edge_backlog", "reported work on the edge's queue, and own requests on their way there", "T", 0, BOUND),
+    Field("cloud_backlog", "the same for the cloud", "T", 0, BOUND),
     Field("uplink_queue", "time until what is outstanding has crossed the uplink at its estimated rate", "T", 0, BOUND),
     Field("wan_queue", "the same for the wan", "T", 0, BOUND),
     Field("uplink_delay", "estimated one-way delay", "T", 0, BOUND),
@@ -74,7 +74,7 @@ CANDIDATE_FIELDS = (
     Field("latency", "predicted latency", "T", 0, BOUND),
     Field("wait", "of that, waiting in queues", "T", 0, BOUND),
     Field("slack", "deadline - predicted latency", "T/4", -BOUND, BOUND),
-    Field("miss", "predicted probability that the latency exceeds the deadline", "1", 0, 1),
+    Field("miss", "predicted probability of a miss", "1", 0, 1),
     Field("uplink_s", "sending on the uplink at its estimated rate", "T", 0, BOUND),
     Field("wan_s", "sending on the wan at its estimated rate", "T", 0, BOUND),
     Field("device_imposed", "how much longer later requests wait if they use the device, in total", "T", 0, BOUND),
@@ -90,8 +90,8 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 
-SCHEMA = "1"
-"""Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
+SCHEMA = "2"
+"""Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
 
 
 def schema_of(cost_model: CostModel) -> str:
@@ -112,8 +112,7 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the tiers that the candidate needs are reachable, and it sends no more of the picture than the request allows; always
-    True for device-only candidates."""
+    """[N, K] whether the candidate is allowed, and is neither a detour nor hopeless (`Predictor.find_sensible`)."""
     taus: Float32Array | None = None
     """[N, T, G] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
@@ -142,7 +141,6 @@ _BLOCK = 6144
 _MASKED_COST = np.float32(1e9)
 _ROUNDING = 1e-6
 """Relative margin for rounding in float32, so that features stay within BOUND."""
-_REACHABLE = slice(ROW["edge_reachable"], ROW["cloud_reachable"] + 1)
 
 
 def _state_matrix(cost_model: CostModel) -> Float32Array:
@@ -247,7 +245,7 @@ class Encoder:
         features = Features(
             np.empty((num, len(STATE_FIELDS)), np.float32),
             np.empty((num, num_candidates, len(CANDIDATE_FIELDS)), np.float32),
-            np.ones((num, num_candidates), np.bool_),
+            np.empty((num, num_candidates), np.bool_),
         )
         if num <= self._block:
             self._encode(raw, features)
@@ -263,16 +261,16 @@ class Encoder:
         return self.encode(RawState.from_observation(observation))
 
     def _encode(self, raw: RawState, features: Features) -> None:
-        """Fill `features`, whose mask is all ones."""
+        """Fill `features`."""
         timeline = self._predictor.run(raw)
         limits = self._limits[raw.matrix.shape[1]]
         state, candidates, mask = features[:3]
         np.matmul(timeline.inputs.rows.T, self._state_matrix, out=state)
         np.minimum(state, limits.state, out=state)
         np.maximum(state, limits.least_state, out=state)
-        if raw.max_similarity is not None or not np.logical_and.reduce(raw.matrix[_REACHABLE], axis=None):
-            np.copyto(mask, self._predictor.allowed(raw))
-            np.copyto(timeline.cost, _MASKED_COST, where=~mask.T)
+        sensible = self._predictor.find_sensible(raw, timeline)
+        np.copyto(mask, sensible.T)
+        np.copyto(timeline.cost, _MASKED_COST, where=~sensible)
         self._complete(timeline, limits)
         np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
         if timeline.inputs.has_machines:

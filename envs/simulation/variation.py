@@ -21,7 +21,7 @@ from drlctl.envs.workload import BackgroundConfig, background_decision, mean_rat
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.topology import LinkConfig
-from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate, draw_trace
 
 CHANGED = 0.6
 LIGHTER = 8.0
@@ -93,11 +93,18 @@ def _varied_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) 
 
 def _varied_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
     factor = _between(1 / RATE_FACTOR, RATE_FACTOR, rng)
+    scaled: RateConfig
     if isinstance(rate, TraceRate):
-        return replace(rate, scale=factor * rate.scale)
-    median = factor * (rate.bytes_per_s if isinstance(rate, ConstantRate) else rate.median_bytes_per_s)
+        median = factor * float(np.median(draw_trace(rate, 0, "uplink", "up")))
+        scaled = replace(rate, scale=factor * rate.scale)
+    elif isinstance(rate, ConstantRate):
+        median = factor * rate.bytes_per_s
+        scaled = replace(rate, bytes_per_s=median)
+    else:
+        median = factor * rate.median_bytes_per_s
+        scaled = replace(rate, median_bytes_per_s=median)
     if rng.random() < 1 / 3:
-        return replace(rate, bytes_per_s=median) if isinstance(rate, ConstantRate) else replace(rate, median_bytes_per_s=median)
+        return scaled
     return CellularRate(
         median_bytes_per_s=median,
         sigma=rng.uniform(0, 1.6),

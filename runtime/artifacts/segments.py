@@ -24,6 +24,7 @@ def list_files(manifest: Manifest, tier: Tier) -> list[StoredFile]:
     for info in manifest.variants.values():
         segments = manifest.segments(tier, early_exit=bool(info.exit_thresholds))
         keys = {segment_key(*part) for segment in segments for part in info.sessions(*segment)}
+        keys.add(segment_key(*manifest.largest_segment(tier)))  # faster than its stages, if it can share their weights
         for key in sorted(keys & info.segments.keys()):
             graph = info.segments[key]
             files[graph.sha256] = graph

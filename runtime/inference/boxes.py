@@ -78,7 +78,7 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) ->
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
     """Whether the tensors of a message are one result of `find_objects`."""
-    return [(tensor.dtype, tensor.shape[1:]) for tensor in tensors] == [(np.float32, (6,))] and bool(np.isfinite(tensors[0]).all())
+    return [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors] == [("float32", (6,))] and bool(np.isfinite(tensors[0]).all())
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:

@@ -154,7 +154,7 @@ class Engine:
         if len(runners) == 1:
             return runners[0]
         if info.is_worth_a_session(start, stop, sum(runner.session.shared_bytes for runner in runners)):
-            with suppress(MissingFile):  # a node fetches from a release only the files of the stages
+            with suppress(MissingFile):  # the stages give the same answer
                 return self._session(variant, start, stop, exit)
         return _Chain(runners)
 

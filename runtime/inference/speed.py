@@ -35,6 +35,8 @@ SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
 """A speed that differs by this factor is reported after this time, because each change costs devices some milliseconds."""
 LARGE_CHANGE = 1.5
 """One that differs by this factor is reported at once."""
+SUDDEN_RUNS, SUDDEN_S = 2, 0.25
+"""Older requests do not count if so many in a row, which took so long together, all differ from them by LARGE_CHANGE."""
 
 
 class Timing(NamedTuple):
@@ -67,6 +69,17 @@ def measure_speed(engine: Engine, must_stop: Callable[[], bool], tier: Tier = "e
         speedup=min(single[full] / alone[full], MAX_SLOWDOWN),
         stage_percents=tuple(percents.items()),
     )
+
+
+def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
+    """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
+    slowdown = _slowdown(engine, engine.manifest.full_variant, tier, lambda: True)
+    return _slow_down(measured, slowdown / (measured.slowdown * measured.speedup))
+
+
+def _slow_down(speed: Speed, factor: float) -> Speed:
+    slowdowns = tuple((variant, limit_slowdown(slowdown * factor)) for variant, slowdown in speed.slowdowns)
+    return replace(speed, slowdowns=slowdowns, decoding=limit_slowdown(speed.decoding * factor))
 
 
 def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], bool]) -> float:
@@ -128,6 +141,18 @@ class _Recent:
         took_s, reference_s = map(sum, zip(*(timings[:-1] or timings), strict=True))
         return float(took_s / reference_s)
 
+    def follow_jump(self, usual: float) -> float:
+        """The ratio of the last timings if they have suddenly left the usual one, and else that."""
+        ratios = []
+        total_s = 0.0
+        for _, timing in reversed(self._timings.copy()):
+            ratios.append(timing.took_s / timing.reference_s)
+            total_s += timing.took_s
+            if len(ratios) >= SUDDEN_RUNS and total_s >= SUDDEN_S:
+                nearest = min(max(usual, min(ratios)), max(ratios))
+                return usual if usual / LARGE_CHANGE < nearest < usual * LARGE_CHANGE else nearest
+        return usual
+
 
 class SpeedEstimate:
     """The speed for one version of a model.  Any thread may call `add`, and one thread the other methods."""
@@ -163,11 +188,8 @@ class SpeedEstimate:
         factor = self._stages.ratio(fewest)
         if factor is None and self._measured is None:
             return None
-        speed = self._measured or Speed(((full_variant, 1.0),))
-        slowdowns = tuple((variant, limit_slowdown(slowdown * (factor or 1.0))) for variant, slowdown in speed.slowdowns)
-        return replace(
-            speed, slowdowns=slowdowns, decoding=limit_slowdown(self._decoding.ratio(fewest) or speed.decoding * (factor or 1.0))
-        )
+        speed = _slow_down(self._measured or Speed(((full_variant, 1.0),)), self._stages.follow_jump(factor or 1.0))
+        return replace(speed, decoding=limit_slowdown(self._decoding.ratio(fewest) or speed.decoding))
 
 
 def _difference(one: Speed, other: Speed) -> float:

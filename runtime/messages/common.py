@@ -30,6 +30,7 @@ Reason = Literal[
     "overdue",
     "late_decision",
     "no_policy",
+    "refused",
 ]
 """`policy`, or why a rule decided in its place. drlctl/controller/metrics.py has the meanings."""
 

@@ -89,6 +89,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/peers/contention.py)."""
     time_factor: Slowdown = 1.0
     """Emulated: its computations take this many times as long as on the usual machine of its tier, for which `speeds` stand."""
+    batch_gain: Slowdown = 1.0
+    """Factor by which full batches raise its throughput."""
 
     def slowdown(self, version: str) -> float | None:
         """That of the full model of this version in `speeds`; None if it is not measured."""
@@ -108,6 +110,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """A node as the device sees it at a decision."""
 
     backlog_s: NotNegative
+    """As it was reported, plus this device's requests that were still on their way."""
     num_waiting: int
     num_own: int
     """Unfinished requests of this device whose decisions give the node something to compute."""
@@ -118,6 +121,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """Its computations take this many times as long as the policy's cost model says for its tier."""
     cores: Count = 0
     """Requests that it computes at the same time; 0: as in the cost model."""
+    batch_gain: Slowdown = 1.0
+    """As in NodeTelemetry."""
 
 
 class LinkView(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,6 +140,14 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
     mean_jobs: NotNegative = 0.0
     """Of a wan: recent mean number of requests that waited for it or were being sent."""
+    answer_bytes: NotNegative = 0.0
+    """Size of the recent large answers on the way down; 0 if there were none."""
+    answer_s: NotNegative = 0.0
+    """Their measured sending time."""
+
+    def expect_answer_s(self, num_bytes: float) -> float:
+        """The sending time of an answer. It is at most twice the measured one, so that a much larger answer is tried and measured."""
+        return self.answer_s * min(num_bytes / max(self.answer_bytes, 1.0), 2.0)
 
 
 class RouteView(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,3 +252,5 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
     """Number of other devices that use the edge, and are not idle."""
+    answer_bytes: Count = 0
+    """Expected size of a server's answer."""

@@ -290,6 +290,7 @@ class NodeMachine:
             cores=self.identity.cores,
             speeds=self._own_speeds.speeds,
             mean_jobs=mean_jobs(self.down.jobs, at_s),
+            batch_gain=self.scheduler.batch_gain,
             time_factor=self.identity.time_factor,
         )
 

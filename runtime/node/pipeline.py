@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
-from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span, Status
+from drlctl.runtime.messages import Decision, Failure, Result, Span, Status
 from drlctl.runtime.protocol.admission import refusal_if_late
 from drlctl.runtime.protocol.events import Computed, Inspected, Received, Run, RunBatch
 from drlctl.runtime.protocol.identity import Identity, other_version_text
@@ -164,14 +164,14 @@ class Pipeline:
         if above is None or not above.connection.takes_work:
             return [Lost(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}")]
         version = task.hosted.version
-        other = above.connection.other_version(task.model, version, with_cloud=_uses_cloud(task, decision))
+        other = above.connection.other_version(task.model, version, with_cloud=task.last_server == "cloud")
         if other is not None:
             self.counters["other_version"] += 1
             return [Lost(task, other_version_text(f"the {other.tier}", task.model, other.versions[task.model], version))]
         if self.identity.tier == "edge":
             above.connection.count_job(payload, at_s)
         if self.identity.tenancy.admission and (refusal := self._late_on_link(task, decision, payload, above.connection, at_s)):
-            return self.refuse(task, refusal)
+            return [self.withhold(task, refusal)]
         return [above.send(task, decision, stage, payload, at_s)]
 
     def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
@@ -181,6 +181,7 @@ class Pipeline:
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
         """A peer has answered."""
+        peer.connection.on_result(result, event.num_bytes, event.at_s)
         task = peer.answered(result)
         if task is None:
             self.counters["late_results"] += 1
@@ -191,7 +192,6 @@ class Pipeline:
         task.returned_bytes = event.num_bytes
         is_direct = self.identity.tier == "device" and peer.connection.leads_to_cloud
         task.upstream_spans = _without_edge(result.spans) if is_direct else result.spans
-        peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
         self._release(task)
         return [Finished(task, event.payload, result.exit)]
 
@@ -202,9 +202,9 @@ class Pipeline:
             return []
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
-            peer.breakers.failed("cloud" if _uses_cloud(task, task.decision) else "edge", at_s, is_lost=is_lost)
-        if is_lost or task.state == "overdue":
-            return [Lost(task, failure.message)]
+            peer.breakers.failed(task.last_server, at_s, is_lost=is_lost)
+        if failure.status != "bad_input" or task.state == "overdue":
+            return [Lost(task, failure.message, failure.status)]
         return self.fail(task, failure.status, failure.message)
 
     # ------------------------------------------------------------ ending without a result
@@ -228,8 +228,12 @@ class Pipeline:
 
     def refuse(self, task: Task, why: Refusal) -> list[Effect]:
         """Fail a task that admission control refuses."""
+        return self.fail(task, why.status, self.withhold(task, why).message)
+
+    def withhold(self, task: Task, why: Refusal) -> Lost:
+        """Do not send a task up, because admission control refuses it. The owner may try another way."""
         self.counters[f"refused_{why.reason}"] += 1
-        return self.fail(task, why.status, f"{self.identity.tier}: {why.message}")
+        return Lost(task, f"{self.identity.tier}: {why.message}", why.status)
 
     def fail(self, task: Task, status: Status, message: str) -> list[Effect]:
         """End a task without a result. It is only Lost if it has an unsure answer, or if a peer may still answer it."""
@@ -249,10 +253,6 @@ class Pipeline:
 def _without_edge(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     """The cloud's span behind that of an edge that takes no time."""
     return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0]) if spans else ()
-
-
-def _uses_cloud(task: Task, decision: Decision) -> bool:
-    return decision.cuts[1] < task.hosted.manifest.end(decision)
 
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:

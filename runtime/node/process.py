@@ -54,6 +54,8 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Wake
 ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
 LONGEST_WAIT_S = 1.0
+SPEEDS_PERIOD_S = 0.2
+"""Shortest time between two looks at the node's speeds."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
@@ -87,7 +89,7 @@ class NodeLoop:
         self._in_keyring: tuple[str, ...] = ()
         self._stop_at_s = math.inf
         self._num_stops = 0
-        self._next_memory_s = 0.0
+        self._next_memory_s = self._next_speeds_s = 0.0
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys))
@@ -111,7 +113,8 @@ class NodeLoop:
             emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
             meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload)
             self._meter = stack.enter_context(closing(meter))
-            self._meter.measure_all()
+            if config.tier == "device" or not self._releases.has_resumed:  # else devices wait for it, so it measures while it serves
+                self._meter.measure_all()
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
@@ -221,12 +224,18 @@ class NodeLoop:
     def _tick(self) -> None:
         at_s = time.perf_counter()
         is_new_second = at_s >= self._next_memory_s
-        if not is_new_second and at_s < self.machine.next_tick_at_s:
+        if not is_new_second and at_s < min(self.machine.next_tick_at_s, self._next_speeds_s):
             return
         for event in (*self._sockets.moving(at_s), *self._links.moving(self.machine.node.peers.active, at_s)):
             self._handle(event)
+        speeds = None
+        if at_s >= self._next_speeds_s:
+            self._next_speeds_s = at_s + SPEEDS_PERIOD_S
+            node = self.machine.node
+            is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
+            speeds = self._meter.speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=node.down.is_needed(at_s))
         if not is_new_second:
-            self._handle(events.Tick(at_s=at_s))
+            self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
         self._next_memory_s = at_s + 1.0
         if self._keyring is not None and self._keyring.edges() != self._in_keyring:
@@ -234,7 +243,6 @@ class NodeLoop:
             self._tell_edges()
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
-        speeds = self._meter.speeds(at_s, may_repeat=not (isinstance(self.machine, DeviceMachine) and self.machine.is_idle))
         self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers(), speeds=speeds))
         self._publish(at_s)
 

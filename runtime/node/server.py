@@ -208,7 +208,7 @@ class ServerMachine:
                 self.node.counters[f"failed_{effect.status}"] += 1
                 out.append(self._failure(effect))
             elif isinstance(effect, Lost):
-                out += self._act(self.node.pipeline.fail(effect.task, "peer_lost", effect.message), at_s)  # the device may decide again
+                out += self._act(self.node.pipeline.fail(effect.task, effect.status, effect.message), at_s)  # the device may try elsewhere
             else:
                 out.append(effect)
         return out

@@ -12,11 +12,11 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import kind_of
-from drlctl.runtime.messages import TIERS, Decision, Result, Span, TensorSpec, Work
+from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
-from drlctl.runtime.transport.frames import num_bytes, seal, to_frames
+from drlctl.runtime.transport.frames import num_bytes, seal
 
 TIMED_EXAMPLES = 40
 """Number of examples for measurements of bytes and times, if their tensors need at most TIMED_BYTES."""
@@ -91,14 +91,6 @@ def work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, cod
 def plain_bytes(manifest: Manifest, variant: str) -> tuple[int, ...]:
     """Size of a Work message without a codec at each cut."""
     return tuple(work_bytes(manifest, variant, cut, _zeros(specs)) for cut, specs in enumerate(manifest.variants[variant].cuts))
-
-
-def result_bytes(manifest: Manifest) -> int:
-    """Size of a Result message.  That of a detector has ten objects."""
-    answer = _zeros(next(iter(manifest.variants.values())).outputs[-1])
-    if manifest.is_detector:
-        answer = [np.zeros((10, 6), np.float32)]
-    return num_bytes(to_frames(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), answer))
 
 
 def _zeros(specs: Sequence[TensorSpec]) -> Tensors:

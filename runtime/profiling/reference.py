@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Speed
-from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs, result_bytes
+from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs
 from drlctl.runtime.profiling.profile import (
     FileProfile,
     LinkProfile,
@@ -30,13 +30,14 @@ from drlctl.runtime.profiling.profile import (
     VariantProfile,
     write_bits,
 )
+from drlctl.runtime.protocol.queue.estimates import expect_result_bytes
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 USUAL_FILE_BYTES = 50_000
 """Stands for the size of picture files if the examples are none.  A prediction uses the size of each request's own file."""
 USUAL_LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
-"""10 Mbit/s.  Predictions use it only for the answer, and take rate and delay of the request from each observation."""
+"""10 Mbit/s.  Predictions do not use it: they take the measured rates and delays from each observation."""
 USUAL_OVERHEADS = Overheads(base_s=2.6e-3, uplink_s=1.5e-3, wan_s=1.7e-3)
 """As measured for the profile of digits-cnn that comes with drlctl."""
 NUM_UNKNOWN_ANSWERS = 100
@@ -68,7 +69,7 @@ def manifest_profile(manifest: Manifest) -> Profile:
         models=manifest.models,
         evidence=manifest.evidence,
         variants={name: _variant_profile(manifest, name) for name in names},
-        result_bytes=result_bytes(manifest),
+        result_bytes=expect_result_bytes(manifest, manifest.is_detector),
         uplink=USUAL_LINK,
         wan=USUAL_LINK,
         overheads=USUAL_OVERHEADS,

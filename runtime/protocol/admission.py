@@ -25,6 +25,8 @@ CURRENT_S = 1.0
 """Measured durations older than this are no reason to refuse a request. So a node that refuses everything tries again."""
 SMOOTHING = 0.2
 """Weight of the latest computation in the pace."""
+STALL_S = 0.05
+"""Hosts pause for this long without being slow."""
 ROUNDING_S = 1e-9
 """Differences up to this are rounding errors."""
 
@@ -79,6 +81,14 @@ class Pace:
     def expected(self, at_s: float) -> float:
         """The pace; the usual one without a recent measurement."""
         return self._value if at_s - self._measured_at_s <= CURRENT_S else self.usual
+
+    def follow_overrun(self, running_s: float, expected_s: float) -> float:
+        """The pace that a computation shows before its end, because it takes far longer than expected; else 0.
+
+        Such a computation is assumed to need half as long again.
+        """
+        is_overrun = not self._is_fixed and expected_s > 0 and running_s > 2 * self._value * expected_s + STALL_S
+        return 1.5 * running_s / expected_s if is_overrun else 0.0
 
     def least(self, at_s: float) -> float:
         """The least pace to expect, for which a request may be refused; 0 if it is unknown."""

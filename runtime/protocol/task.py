@@ -89,6 +89,12 @@ class Task:
         return self.hosted.manifest.model
 
     @property
+    def last_server(self) -> Tier:
+        """The tier that answers if its decision sends it up."""
+        assert self.decision is not None, "a task is sent after its decision"
+        return "cloud" if self.decision.cuts[1] < self.hosted.manifest.end(self.decision) else "edge"
+
+    @property
     def reuse_s(self) -> float:
         """Inspection of the input, waiting for it included."""
         return self.inspected_at_s - self.arrived_at_s if self.inspected_at_s else 0.0
@@ -114,7 +120,10 @@ class Task:
     def begin_again(self, payload: Payload) -> None:
         """Return to this input, and forget the times of the decision that was lost."""
         self.payload = payload
-        self.started_at_s = self.computed_at_s = self.codec_s = self.handed_at_s = 0.0
+        self.started_at_s = self.computed_at_s = self.codec_s = self.handed_at_s = self.answered_at_s = 0.0
+        self.upstream_spans = ()
+        self.reused = "no"
+        self.reused_at = None
         self.rows = 1
         self.batch = 0
 
@@ -140,6 +149,8 @@ class Lost(msgspec.Struct, frozen=True):
 
     task: Task
     message: str
+    status: Status = "peer_lost"
+    """With which it ends if nobody else computes it."""
 
 
 Effect = Instruction | Finished | Failed | Lost

@@ -10,11 +10,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
+from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -81,7 +79,7 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     all_names = sorted({*live_names, *(names or default_simulated_names(scenario))} - absent)
     heuristics_in(all_names, scenario, [LEARNED])
     reference = reference_policy([*all_names, CLAIRVOYANT], reference, [subject])
-    fitted = _fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle), site)
+    fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
         site = site._replace(pair=Pair(with_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
@@ -96,18 +94,6 @@ def _find_chooser(chooser: str, names: Sequence[str]) -> str:
         if name_chooser(target) == chooser:
             return target
     raise InvalidInput(f"the site runs {chooser}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
-
-
-def _fit_bundle(bundle: Bundle, site: MeasuredSite) -> Bundle:
-    """Do as a device does: keep the choices that the site allows, and follow the speeds of the nodes."""
-    scenario, profile = site.pair
-    bundle.check_model(scenario)
-    bundle.check_version(profile.model_version)
-    decisions = site.keep_allowed(bundle)
-    measured = zip(TIERS, profile.speeds or (), strict=True)
-    speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
-    fitted = bundle.fitted(at_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
-    return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=decisions_digest(decisions)))
 
 
 def simulate_site(

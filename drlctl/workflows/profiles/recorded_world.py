@@ -109,6 +109,8 @@ class RecordedLink(NamedTuple):
     """The median while it was up."""
     delay_s: float
     outage_share: float
+    down_bytes_per_s: float
+    """The median for large answers; without them, the rate of the way up."""
 
     def differs_from(self, usual: RecordedLink) -> bool:
         """Whether it is another link than the usual one.  Delays below a millisecond are noise."""
@@ -169,7 +171,9 @@ def _trace_link(
     if not views:
         return None
     rate = np.clip(median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)
-    return RecordedLink(traces, float(rate), min(median(view.delay_s for view in views), LONGEST_DELAY_S), down_s / total_s)
+    down_rate = median([view.answer_bytes / view.answer_s for view in views if view.answer_s] or [rate])
+    delay_s = min(median(view.delay_s for view in views), LONGEST_DELAY_S)
+    return RecordedLink(traces, float(rate), delay_s, down_s / total_s, float(np.clip(down_rate, FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)))
 
 
 def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path) -> LinkConfig:
@@ -177,7 +181,7 @@ def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path)
     if described.emulated or link is None:
         return described
     path = _write_trace(folder, "link-{}.jsonl", msgspec.json.Encoder().encode_lines(link.traces))
-    return LinkConfig(rate=TraceRate(path=path), down_rate=ConstantRate(bytes_per_s=link.rate_bytes_per_s), delay_s=link.delay_s)
+    return LinkConfig(rate=TraceRate(path=path), down_rate=ConstantRate(bytes_per_s=link.down_bytes_per_s), delay_s=link.delay_s)
 
 
 def _write_trace(folder: Path, pattern: str, content: bytes) -> str:

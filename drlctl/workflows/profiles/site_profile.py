@@ -41,6 +41,7 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
         scenario=description.name,
         machines={tier: replace(profile.machines[tier], emulated=description.topology.tier(tier).emulated) for tier in TIERS},
         memory_bytes=memory_bytes,
+        result_bytes=min(median_low(one.observation.answer_bytes for one in requests), LARGEST_INPUT_BYTES) or profile.result_bytes,
         has_cloud="cloud" in requests[-1].speeds or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
         of_running_nodes=True,
     )
@@ -75,7 +76,8 @@ def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[R
         for request in answered:
             view = request.observation.links[index]
             if request.ended.link_bytes[index] and not view.outstanding_bytes:
-                sending_s = (request.ended.link_bytes[index] + profile.result_bytes) / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+                sending_s = request.ended.link_bytes[index] / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+                sending_s += view.expect_answer_s(request.observation.answer_bytes)
                 unexplained_s.setdefault(f"{name}_s", []).append(request.ended.transfer_s[index] - sending_s - 2 * view.delay_s)
     fitted_s = {name: max(0.0, median(times_s)) for name, times_s in unexplained_s.items() if len(times_s) >= FEWEST_SAMPLES}
     return replace(profile, overheads=replace(profile.overheads, **fitted_s), real_links=tuple(real_links))

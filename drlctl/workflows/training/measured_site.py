@@ -21,9 +21,9 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import hardware_of
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.catalogue import build_catalogue_costs, decisions_digest
 from drlctl.envs.cost.model import allowed_decisions
-from drlctl.envs.cost.speeds import reported_speeds
+from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, with_settings
@@ -33,7 +33,7 @@ from drlctl.experiments.running.rollout import run_episode
 from drlctl.policy.generalist import measure_reference, within_profile
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, unknown_name
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.protocol.reports.feedback import ended_of
@@ -83,6 +83,17 @@ class MeasuredSite(NamedTuple):
         """Those of a bundle's choices that keep the site's limits on privacy and losses."""
         allowed = set(allowed_decisions(self.pair.profile, self.pair.scenario))
         return [decision for decision in bundle.manifest.cost_model.decisions if decision in allowed]
+
+    def fit_bundle(self, bundle: Bundle) -> Bundle:
+        """Do as a device does: keep the choices that the site allows, and follow the speeds of the nodes.  Raises InvalidBundle."""
+        scenario, profile = self.pair
+        bundle.check_model(scenario)
+        bundle.check_version(profile.model_version)
+        decisions = self.keep_allowed(bundle)
+        measured = zip(TIERS, profile.speeds or (), strict=True)
+        speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
+        fitted = bundle.fitted(at_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
+        return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=decisions_digest(decisions)))
 
     @property
     def live_profile(self) -> Profile:

@@ -22,7 +22,6 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime import routes
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, waking
 from drlctl.runtime.node.device import hedging
-from drlctl.runtime.node.device.decider import RETRIES_PER_REQUEST
 from drlctl.runtime.node.device.routes import SAFETY
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
@@ -46,7 +45,6 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     request.is_open = device.num_open < constants.max_in_flight
     if request.is_open:
         _add_open(world, device, request)
-        device.retries = min(constants.max_in_flight, device.retries + RETRIES_PER_REQUEST)
         request.joules = device.heartbeat_joules
         device.heartbeat_joules = 0.0
     return request
@@ -71,7 +69,7 @@ def _new_request(world: World, node: int) -> SimulatedRequest:
     request.hops[UPLINK] = world.nodes[node].first_hop
     request.is_decided = request.was_sent = request.is_answered = False
     request.is_held[UPLINK] = request.is_held[WAN] = False
-    request.hedge_at_s = math.inf
+    request.hedge_at_s = request.acknowledged_at_s[UPLINK] = math.inf
     request.busy_s = request.joules = 0.0
     return request
 
@@ -120,7 +118,9 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
     is_late = demand.top > DEVICE and not demand.is_unsure and _is_late_above(world, request)
     request.is_decided = True
     due_at_s = request.expires_at_s[DEVICE] - (0.0 if demand.is_unsure else hops.remainder_s(world, DEVICE, request))
-    if is_late or (demand.has_job[DEVICE] and not workers.offer_job(world, node, request.place, demand.work_s[DEVICE], due_at_s)):
+    if is_late:
+        _on_refusal(world, request)
+    elif demand.has_job[DEVICE] and not workers.offer_job(world, node, request.place, demand.work_s[DEVICE], due_at_s):
         end(world, request, False)
     elif not demand.has_job[DEVICE]:
         on_computed(world, request)
@@ -147,6 +147,23 @@ def follows_decision(request: SimulatedRequest) -> bool:
     return request.is_decided and request.backup_path < 0
 
 
+def expect_backlogs(world: World, index: int, request: SimulatedRequest) -> tuple[float, float]:
+    """The backlogs that a request will find on the edge and the cloud behind a hop: the reports, and the requests on their way."""
+    hop = world.hops[index]
+    edge_s = hop.queue.backlog_s
+    cloud_s = hop.above.cloud.backlog_s
+    place = world.devices[hop.lower].first_open
+    while place != NO_REQUEST:
+        other = world.requests[place]
+        if place != request.place and follows_decision(other) and other.hops[UPLINK] == index:
+            if other.acknowledged_at_s[UPLINK] > hop.queue_at_s:
+                edge_s += other.demand.work_s[EDGE] / world.nodes[other.nodes[EDGE]].cores
+            if other.acknowledged_at_s[UPLINK] > hop.pong_at_s - hop.above.cloud_age_s:
+                cloud_s += other.demand.work_s[CLOUD] / world.nodes[other.nodes[CLOUD]].cores
+        place = other.following
+    return edge_s, cloud_s * hop.above.reaches_cloud
+
+
 def _is_late_above(world: World, request: SimulatedRequest) -> bool:
     """Whether the request would wait too long on edge or cloud, behind the device's own requests."""
     now_s = world.env.now_s
@@ -163,11 +180,12 @@ def _is_late_above(world: World, request: SimulatedRequest) -> bool:
     needed_s = work_s[DEVICE] + hops.remainder_s(world, DEVICE, request)
     slack_s = request.expires_at_s[DEVICE] - now_s - needed_s
     lag_s = link_estimate.lag_s(world.hops[request.hops[UPLINK]].estimate, max(0.0, slack_s), now_s)
+    backlogs_s = expect_backlogs(world, request.hops[UPLINK], request)
     wait_s = 0.0
     if work_s[EDGE]:
-        wait_s = max(wait_s, edge_s - (needed_s - work_s[EDGE] - work_s[CLOUD]) - lag_s)
+        wait_s = max(wait_s, min(backlogs_s[0], edge_s) - (needed_s - work_s[EDGE] - work_s[CLOUD]) - lag_s)
     if work_s[CLOUD]:
-        wait_s = max(wait_s, cloud_s - (needed_s - work_s[CLOUD]) - lag_s)
+        wait_s = max(wait_s, min(backlogs_s[1], cloud_s) - (needed_s - work_s[CLOUD]) - lag_s)
     return wait_s > longest_wait_s(slack_s - lag_s)
 
 
@@ -179,10 +197,21 @@ def on_computed(world: World, request: SimulatedRequest) -> None:
         _compute_backup(world, request)
     elif hops.send_work(world, DEVICE, request):
         _on_sent(world, request)
-    elif request.demand.is_unsure:
+    else:
+        _on_refusal(world, request)
+
+
+def _on_refusal(world: World, request: SimulatedRequest) -> None:
+    """Admission control has refused a request on its way up. The device computes it if there is time."""
+    if request.demand.is_unsure or (world.env.constants.hedge and _has_time(world, request)):
         _compute_backup(world, request)
     else:
         end(world, request, False)
+
+
+def _has_time(world: World, request: SimulatedRequest) -> bool:
+    backup_s = world.backups_s[-1] * _time_factor(world, request)
+    return hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - world.env.now_s)
 
 
 def _on_sent(world: World, request: SimulatedRequest) -> None:
@@ -200,8 +229,9 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
         request.hedge_at_s = max(env.now_s, request.expires_at_s[DEVICE] - hedging.ANSWERING_S)
     elif constants.hedge:
         wait_s = link_estimate.until_sent_s(uplink.estimate, hops.transfers_of(world, request.hops[UPLINK]), env.now_s)
-        wait_s += uplink.queue.backlog_s * request.demand.has_stages[EDGE]
-        wait_s += uplink.above.cloud.backlog_s * (request.demand.has_stages[CLOUD] and uplink.above.reaches_cloud)
+        edge_s, cloud_s = expect_backlogs(world, request.hops[UPLINK], request)
+        wait_s += edge_s * request.demand.has_stages[EDGE] + cloud_s * request.demand.has_stages[CLOUD]
+        wait_s += link_estimate.recent_answer_s(uplink.estimate, env.now_s)
         expected_at_s = env.now_s + wait_s + hops.time_above_s(uplink, DEVICE, request)
         request.hedge_at_s = hedging.hedge_at_s(
             expected_at_s, world.backups_s[-1] * _time_factor(world, request), request.expires_at_s[DEVICE]
@@ -222,8 +252,7 @@ def on_hedge_due(world: World, node: int) -> None:
             continue
         if request.hedge_at_s <= now_s:
             request.hedge_at_s = math.inf
-            backup_s = world.backups_s[-1] * _time_factor(world, request)
-            if request.demand.is_unsure or hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - now_s):
+            if request.demand.is_unsure or _has_time(world, request):
                 _compute_backup(world, request)
         device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
@@ -270,13 +299,10 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
         end(world, request, True)
     elif request.backup_path >= 0:
         return
-    elif request.demand.is_unsure:
-        _compute_backup(world, request)
-    elif kind == LOSS and device.retries >= 1:
-        device.retries -= 1
+    elif kind == LOSS:
         _compute_backup(world, request)
     else:
-        end(world, request, False)
+        _on_refusal(world, request)
 
 
 def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:

@@ -79,7 +79,7 @@ class Pool:
         routers = (
             new_router(topology.routing_in_force, name, num_devices, setup.constants.deadline_s) for name in topology.names("device")
         )
-        self.devices = records([DeviceState(setup.constants.max_in_flight, router) for router in routers])
+        self.devices = records([DeviceState(router) for router in routers])
         """[D]"""
         self.nodes = records(_nodes(setup, self._ends[0]))
         self.other_clients = [

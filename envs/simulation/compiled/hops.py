@@ -269,6 +269,7 @@ def _copy_above(source: AboveReport, target: AboveReport) -> None:
     target.wan_bytes_per_s = source.wan_bytes_per_s
     target.wan_delay_s = source.wan_delay_s
     target.wan_age_s = source.wan_age_s
+    target.wan_answer_s = source.wan_answer_s
 
 
 def report_age_s(hop: Hop, received_at_s: float, at_s: float) -> float:

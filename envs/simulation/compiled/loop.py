@@ -29,7 +29,7 @@ from drlctl.envs.simulation.compiled.state import (
     Worlds,
 )
 from drlctl.envs.system import PREPARE_S
-from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
 """The reasons for an early return, as bits."""
@@ -310,6 +310,8 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
 def _from_above(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
     hops.heard(hop, event.at_s)
+    if event.kind == state.RESULT:
+        link_estimate.on_answer(hop.estimate, world.env.constants.result_bytes, event.time_s, event.at_s)
     if event.kind <= state.PONG:
         hops.on_report(world, hop, event, event.kind == state.PONG)
         hops.on_ack(world, event.hop, event.transfer)

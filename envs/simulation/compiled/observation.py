@@ -25,7 +25,8 @@ from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
 from drlctl.runtime.protocol.reports.trends import next_averages
 
 (
-    DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
+    DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_ANSWER, WAN_ANSWER,
+    UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
     UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE, WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN,
     EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG, UPLINK_SPREAD,
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
@@ -50,7 +51,7 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     _observe_requests(world, state.first_open, hop, raw)
     _observe_links(world, hop, raw)
     reaches_edge = routing.is_usable(world, hop, request)
-    _observe_servers(world, hop, reaches_edge, raw)
+    _observe_servers(world, request, reaches_edge, raw)
     _observe_trends(state.trends, gap_s, raw)
     _observe_contention(world.hops[hop], state.trends, raw)
     _observe_machines(world, request, reaches_edge, raw)
@@ -109,18 +110,21 @@ def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> Non
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.age_s(uplink.estimate, now_s)
     raw[UPLINK_OVERDUE] = 0.0 if _update_bytes(world) else link_estimate.overdue_s(uplink.estimate, hops.transfers_of(world, index), now_s)
+    raw[UPLINK_ANSWER] = link_estimate.recent_answer_s(uplink.estimate, now_s)
+    raw[WAN_ANSWER] = uplink.above.wan_answer_s
     raw[WAN_RATE] = uplink.above.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.above.wan_delay_s
     raw[WAN_AGE] = uplink.above.wan_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
     raw[NEIGHBOURS_LOAD] = uplink.above.others_load
 
 
-def _observe_servers(world: World, index: int, reaches_edge: bool, raw: MutableSequence[float]) -> None:
+def _observe_servers(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
-    uplink = world.hops[index]
+    uplink = world.hops[request.hops[UPLINK]]
+    edge_s, cloud_s = device.expect_backlogs(world, request.hops[UPLINK], request)
     if reaches_edge:
         raw[EDGE_REACHABLE] = 1.0
-        raw[EDGE_BACKLOG] = uplink.queue.backlog_s
+        raw[EDGE_BACKLOG] = edge_s
         raw[EDGE_WAITING] = uplink.queue.num_waiting
         raw[EDGE_AGE] = hops.report_age_s(uplink, uplink.queue_at_s, now_s)
     else:
@@ -128,7 +132,7 @@ def _observe_servers(world: World, index: int, reaches_edge: bool, raw: MutableS
         raw[EDGE_AGE] = UNKNOWN_AGE_S
     if reaches_edge and uplink.above.reaches_cloud:
         raw[CLOUD_REACHABLE] = 1.0
-        raw[CLOUD_BACKLOG] = uplink.above.cloud.backlog_s
+        raw[CLOUD_BACKLOG] = cloud_s
         raw[CLOUD_WAITING] = uplink.above.cloud.num_waiting
         raw[CLOUD_AGE] = uplink.above.cloud_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
     else:

@@ -44,7 +44,7 @@ def _best(world: World, request: SimulatedRequest) -> int:
     index = 0
     for hop in hops.of_node(world, node):
         if is_usable(world, hop, request):
-            _update_route(world, hop)
+            _update_route(world, hop, request)
             score = routes.score(router, world.hops[hop].route, index, num_usable)
             index += 1
             if score < least:
@@ -91,7 +91,7 @@ def _own_requests(world: World, index: int) -> tuple[int, int]:
     return number, wan_bytes
 
 
-def _update_route(world: World, index: int) -> None:
+def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     hop = world.hops[index]
     edge = world.nodes[hop.upper]
     report = hop.above
@@ -101,7 +101,7 @@ def _update_route(world: World, index: int) -> None:
     route.edge.rate_bytes_per_s = hop.estimate.rate_bytes_per_s
     route.edge.queue_s = outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
     route.edge.delay_s = hop.estimate.delay_s
-    route.edge.backlog_s = hop.queue.backlog_s
+    route.edge.backlog_s = device.expect_backlogs(world, index, request)[0]
     route.edge.time_factor = time_factor(world, hop.upper)
     route.is_direct = is_direct(world, hop.upper)
     route.cores = edge.cores

@@ -48,6 +48,8 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     is_refused = has_job and not workers.offer_job(world, node, request.place, work_s, due_at_s)
     ack = hops.send_down(world, event.hop, ACK, NO_REQUEST)
     ack.transfer = event.transfer
+    request.received_at_s[tier - 1] = event.at_s
+    request.acknowledged_at_s[tier - 1] = ack.at_s
     workers.report_queue(server, world.env.now_s, ack.queue)
     if is_refused:
         hops.send_down(world, event.hop, REFUSAL, request.place)
@@ -76,14 +78,19 @@ def on_computed(world: World, tier: int, request: SimulatedRequest) -> None:
             return
         else:
             kind = REFUSAL
-    hops.send_down(world, request.hops[tier - 1], kind, request.place)
+    _answer(world, tier - 1, kind, request)
 
 
 def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
     """The edge passes on the cloud's answer, or tells the device that there will be none."""
     if request.is_held[WAN]:
         request.is_held[WAN] = False
-        hops.send_down(world, request.hops[UPLINK], kind, request.place)
+        _answer(world, UPLINK, kind, request)
+
+
+def _answer(world: World, link: int, kind: int, request: SimulatedRequest) -> None:
+    dwell_s = world.env.now_s - request.received_at_s[link]
+    hops.send_down(world, request.hops[link], kind, request.place).time_s = request.acknowledged_at_s[link] + dwell_s
 
 
 def on_loss(world: World, edge: int) -> None:
@@ -136,3 +143,4 @@ def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s
     report.wan_delay_s = wan.estimate.delay_s
     report.wan_age_s = link_estimate.age_s(wan.estimate, now_s)
+    report.wan_answer_s = link_estimate.recent_answer_s(wan.estimate, now_s)

@@ -111,6 +111,10 @@ class SimulatedRequest:
     """Whether the device has begun to carry out the decision."""
     is_held: Annotated[list[bool], 2]
     """Whether the lower node of the hop waits for the answer."""
+    acknowledged_at_s: Annotated[list[float], 2]
+    """When the acknowledgement reaches the lower node of the hop; infinite until it is sent."""
+    received_at_s: Annotated[list[float], 2]
+    """When the work has reached the upper node."""
     hedge_at_s: float
     was_sent: bool
     is_answered: bool
@@ -217,6 +221,7 @@ class AboveReport:
     wan_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
     wan_delay_s: float = 0.0
     wan_age_s: float = UNKNOWN_AGE_S
+    wan_answer_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -231,7 +236,7 @@ class ScheduledEvent:
     transfer: int
     """The number of the payload that it is or acknowledges; -1 for none."""
     time_s: float
-    """Of work: its budget. Of a ping and its answer: when the ping was sent."""
+    """Of work: its budget. Of a ping and its answer: when the ping was sent. Of a result: when an empty one would arrive."""
     was_alone: bool
     queue: QueueReport
     above: AboveReport
@@ -339,7 +344,6 @@ class DeviceTrends:
 class DeviceState:
     """What a device has beside its workers and its hop."""
 
-    retries: float
     router: Router
     num_arrived: int = 0
     num_open: int = 0

@@ -193,7 +193,7 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
             "routes",
             "the device chooses between its busy edge and an idle one",
             HOME_EDGE_LOAD / job_s - own_per_s,
-            off=two_edges,
+            off=replace(two_edges, routing="home"),
             on=replace(two_edges, routing="price"),
         ),
     )

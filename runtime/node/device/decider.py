@@ -44,7 +44,7 @@ from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, Feedback, 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """The reasons of a policy whose counters have other names."""
 RETRIES_PER_REQUEST = 0.1
-"""Share of the requests that may be tried again in the long run. More would add load just when fewer nodes are left."""
+"""Share of the requests that may be sent a second time in the long run. More would add load just when fewer nodes are left."""
 
 
 class Chosen(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ class Decider:
     """Gets the device's `requests` decided. `controller`: address of the device's controller; empty for none.
 
     `fallback`: for the first model of a device without releases.
-    `budget_s`: the wait for a decision. `max_retries`: requests that may be tried again at once, such as all that a lost tier had.
+    `budget_s`: the wait for a decision. `max_retries`: requests that may be sent again at once, such as all that a lost tier had.
     """
 
     def __init__(
@@ -139,8 +139,8 @@ class Decider:
         return self.decide_alone(request, request.origin.observation, reason)
 
     def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason, otherwise: Decision | None = None) -> Chosen:
-        """The fallback's decision. Without one for the model, and after two losses, it is `otherwise`, or else everything on the device."""
-        if (fallback := self._fallback_for(request)) is not None and request.num_losses < 2:
+        """The fallback's decision. Without one for the model, it is `otherwise`, or else everything on the device."""
+        if (fallback := self._fallback_for(request)) is not None:
             decision = fallback(observation)
             if self._is_valid(request, decision):
                 return by_fallback(request, decision, reason)
@@ -172,9 +172,9 @@ class Decider:
         """The device accepted a request, which adds to the budget for trying requests again."""
         self._retries = min(self._max_retries, self._retries + RETRIES_PER_REQUEST)
 
-    def may_retry(self, request: DeviceRequest, at_s: float) -> bool:
-        """Whether a lost request is decided again: not if its client decided it. It uses the budget only if it was sent."""
-        if request.submit.decision is not None or at_s >= request.task.expires_at_s:
+    def may_decide_again(self, request: DeviceRequest) -> bool:
+        """Whether the fallback may send a request to another server: once, and within the budget if it was sent before."""
+        if request.num_losses or self._fallback_for(request) is None:
             return False
         if request.task.state == "above":
             if self._retries < 1:

@@ -14,13 +14,14 @@ The compiled simulator compiles the functions that take only numbers.
 from __future__ import annotations
 
 import copy
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.identity import HostedModel
@@ -83,7 +84,7 @@ class Hedging:
     """Watches the answers of the device's unfinished `requests`; without `hedges`, only those of cascades."""
 
     def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], *, hedges: bool) -> None:
-        self._hedges = hedges
+        self.hedges = hedges
         self._node = node
         self._requests = requests
         self._backups: dict[tuple[str, Allowance], tuple[Decision, ...]] = {}
@@ -96,6 +97,11 @@ class Hedging:
             return _on_device(task.hosted.manifest, task.decision.variant, 0)
         wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
         return self._backups_of(task.hosted)[choose_backup(self._times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
+
+    def has_time(self, task: Task, at_s: float) -> bool:
+        """Whether the device could still answer a request itself."""
+        wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
+        return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
         allowance = self._node.limits.allowance
@@ -114,9 +120,11 @@ class Hedging:
         if task.unsure is not None:
             self._watch(request, task.expires_at_s - ANSWERING_S)
             return
-        if not self._hedges or request.submit.decision is not None or up is None or task.decision is None:
+        if not self.hedges or request.submit.decision is not None or up is None or task.decision is None:
             return
-        wait_s = up.wait_s(at_s) + sum(backlog_s for tier, backlog_s in up.backlogs_s.items() if request.computes_on[TIERS.index(tier)])
+        backlogs_s = expect_backlogs(up, request, self._requests.values())
+        wait_s = up.wait_s(at_s) + sum(itertools.compress(backlogs_s, request.computes_on[1:]))
+        wait_s += up.link_views(at_s)[0].expect_answer_s(request.answer_bytes)
         expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
         self._watch(request, hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s))
 
@@ -135,8 +143,7 @@ class Hedging:
             task = request.task
             if task.unsure is not None:
                 return request
-            wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
-            if task.state == "above" and may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s):
+            if task.state == "above" and self.has_time(task, at_s):
                 self._keep_waiting(request)
                 return request
         return None

@@ -10,6 +10,7 @@ from drlctl.runtime.node.device.policies import Assigned
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Inspect, Inspected, Received
+from drlctl.runtime.protocol.queue.estimates import expect_result_bytes
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, StreamName, Streams
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
@@ -23,6 +24,7 @@ class Intake:
         self._node = node
         self._max_in_flight = max_in_flight
         self._shares = node.identity.tenancy.bounds(max_in_flight)
+        self._answer_bytes: dict[tuple[str, bool], int] = {}
 
     def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
         """The status and the reason if the device does not accept the request. `assigned`: None without its version."""
@@ -87,6 +89,9 @@ class Intake:
         self._node.pipeline.accept(task)
         manifest = assigned.hosted.manifest
         is_file = manifest.is_file(event.payload.specs)
+        kind = assigned.hosted.key, submit.wants_objects
+        if kind not in self._answer_bytes:
+            self._answer_bytes[kind] = expect_result_bytes(manifest, submit.wants_objects, self._node.down.bytes_of)
         stream = None
         if submit.stream:
             stream = StreamName(client_of(request_id), submit.tenant, assigned.hosted.key, submit.stream, submit.wants_objects)
@@ -98,6 +103,7 @@ class Intake:
             input=event.payload if submit.decision is None else NO_PAYLOAD,
             file_bytes=task.input_bytes if is_file else 0,
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
+            answer_bytes=self._answer_bytes[kind],
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
             max_similarity=self._max_similarity(submit),
             stream=stream,

@@ -23,7 +23,7 @@ import msgspec
 from drlctl.runtime import messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import unknown_name
-from drlctl.runtime.messages import JobView, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
+from drlctl.runtime.messages import JobView, Reason, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
 from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
@@ -33,6 +33,7 @@ from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
     Announced,
+    Computed,
     ConnectionChanged,
     Event,
     Inspected,
@@ -100,7 +101,10 @@ class DeviceMachine:
         try:
             if expired := node.pipeline.expire(event.at_s):
                 out += self._act(expired, event.at_s)
-            out += self._act(self._on_event(event), event.at_s)
+            effects = self._on_event(event)
+            if isinstance(event, Computed):  # a request that must come back sees the queue with the next job started
+                effects = [*node.pipeline.start_next(event.at_s), *effects]
+            out += self._act(effects, event.at_s)
             while (overdue := self.hedging.take_overdue(event.at_s)) is not None:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
             if node.scheduler.may_start:
@@ -267,10 +271,10 @@ class DeviceMachine:
         refusal = self.observer.late_above(request, decision, at_s)
         if refusal is None or task.hosted.manifest.has_own_answer(decision):
             return [*tau, *pipeline.run(task, decision, at_s)]
-        return [*tau, *pipeline.refuse(task, refusal)]
+        return [*tau, pipeline.withhold(task, refusal)]
 
     def _on_lost(self, lost: Lost, at_s: float) -> Effects:
-        """Let the fallback decide a request again that was lost with a tier above."""
+        """A tier above, or the device's backup, gives no answer."""
         request = self.requests[lost.task.request_id]
         if lost.task.unsure is not None:
             return [self._hedge(request, at_s)]
@@ -282,12 +286,30 @@ class DeviceMachine:
             self.node.pipeline.hold(request.overdue.task)
             request.overdue.task.state = "above"
             return []
-        if not self.decider.may_retry(request, at_s):
-            return self.node.pipeline.fail(lost.task, "peer_lost", lost.message)
+        if (chosen := self._try_elsewhere(request, lost.status, at_s)) is not None:
+            return [chosen]
+        return self.node.pipeline.fail(lost.task, lost.status, lost.message)
+
+    def _try_elsewhere(self, request: DeviceRequest, status: Status, at_s: float) -> Chosen | None:
+        """Decide a request again, for another server or for the device. None if its client has decided it, or nobody can answer in time."""
+        task = request.task
+        is_refused = status in ("overload", "deadline")
+        if request.submit.decision is not None or at_s >= task.expires_at_s or (is_refused and not self.hedging.hedges):
+            return None
+        reason: Reason = "peer_lost"
+        has_choice = True
+        if status != "peer_lost":
+            reason = "refused"
+            has_choice = self.observer.routes.exclude(request)
+        has_choice = has_choice and self.decider.may_decide_again(request)
+        if reason == "refused" and not has_choice and not self.hedging.has_time(task, at_s):
+            return None
         self.node.counters["decided_again"] += 1
         self._begin_again(request, at_s)
-        observation = self.observer.observe(request, self.job.view(at_s), at_s)
-        return [self.decider.decide_alone(request, observation, "peer_lost", self.hedging.backup(lost.task, at_s))]
+        backup = self.hedging.backup(task, at_s)
+        if not has_choice:
+            return by_fallback(request, backup, reason)
+        return self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), reason, backup)
 
     def _hedge(self, request: DeviceRequest, at_s: float) -> Chosen:
         self.node.counters["overdue"] += 1
@@ -299,6 +321,8 @@ class DeviceMachine:
         request.num_losses += 1
         request.first_decision = request.first_decision or request.task.decision
         request.above_s = ()
+        request.computes_on = (False, False, False)
+        request.uplink_bytes = request.wan_bytes = 0
         request.task.begin_again(request.input)
 
     def _on_finished(self, finished: Finished, at_s: float) -> list[Instruction]:
@@ -307,6 +331,7 @@ class DeviceMachine:
         assert task.decision is not None, "a task finishes after its decision"
         result = (task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
         answer = read_objects(*result) if task.wants_objects else self._read(*result)
+        self.observer.routes.judge(request, task, at_s, is_valid=answer is not None)
         if request.overdue is not None and task is request.overdue.task:
             if answer is None:  # the device goes on computing
                 self.node.pipeline.hold(request.task)
@@ -316,6 +341,9 @@ class DeviceMachine:
         if answer is None and task.unsure is not None and finished.logits is not task.unsure:
             self.node.pipeline.hold(task)
             return self._act([Lost(task, "")], at_s)
+        if answer is None and task.answered_at_s and (chosen := self._try_elsewhere(request, "internal", at_s)):
+            self.node.pipeline.hold(task)
+            return self._act([chosen], at_s)
         outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
         if answer is None and request.has_own_floats and is_well_formed(*result):
             return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s, output=outputs)]

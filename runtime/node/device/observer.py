@@ -9,8 +9,8 @@ import msgspec
 
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import TIERS, Decision, JobView, Observation, Trends, client_of
-from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.messages import Decision, JobView, Observation, Trends, client_of
+from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.device.routes import Routes, node_view
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.admission import refusal_if_late
@@ -78,6 +78,7 @@ class Observer:
             trends=next_trends(self.trends, gap_s, uplink.rate_bytes_per_s, route.edge.backlog_s, route.neighbours_load),
             file_bytes=request.file_bytes,
             tensor_bytes=request.tensor_bytes,
+            answer_bytes=request.answer_bytes,
             max_similarity=request.max_similarity,
             job=job,
             version=task.hosted.version,
@@ -100,10 +101,13 @@ class Observer:
         request.wan_bytes = self.sizes.expected_bytes(hosted, decision, q, request.file_bytes) if uses_wan else 0
         if p < end:
             self.routes.offloads(request, decision, at_s)
+            if (up := self._node.peers.up_for(request.task)) is not None:
+                request.above_s = self._node.scheduler.expect_loads_above(hosted, decision, up)
 
     def late_above(self, request: DeviceRequest, decision: Decision, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long on edge or cloud, behind this device's own requests.
 
+        The backlogs are those that the policy has seen, but the work of others does not count.
         The tiers refuse requests too, and know their whole queues. But each request that they refuse costs messages.
         """
         up = self._node.peers.up_for(request.task)
@@ -118,10 +122,9 @@ class Observer:
         lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         same_route = [other for other in self._requests.values() if other.above_s and other.task.route == request.task.route]
         wait_s = 0.0
-        for index, (own_s, tier) in enumerate(zip(computing_s, TIERS[1:], strict=False)):
-            if own_s:
-                earlier_s = sum(other.above_s[index] for other in same_route) / up.cores[tier]
+        for index, backlog_s in enumerate(expect_backlogs(up, request, same_route)):
+            if request.above_s[index]:
+                own_s = sum(other.above_s[index] for other in same_route if other is not request)
                 before_s = needed_s - sum(computing_s[index:])  # until it is there, and for the last answer to come back
-                wait_s = max(wait_s, earlier_s - before_s - lag_s)
-        request.above_s = tuple(computing_s)
+                wait_s = max(wait_s, min(backlog_s, own_s) - before_s - lag_s)
         return refusal_if_late(wait_s, needed_s, left_s - lag_s)

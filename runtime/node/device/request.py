@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.inference.filter import FilterResult
-from drlctl.runtime.messages import DecidedBy, Decision, DecisionOrigin, Submit
+from drlctl.runtime.messages import DecidedBy, Decision, DecisionOrigin, Submit, Tier
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.protocol.reuse.streams import StreamName
 from drlctl.runtime.protocol.task import Task
@@ -32,6 +34,8 @@ class DeviceRequest:
     """Size of the input if it is a picture file; 0 if it is tensors."""
     tensor_bytes: int = 0
     """As in Observation."""
+    answer_bytes: int = 0
+    """The same."""
     has_own_floats: bool = False
     """Whether the input has floats for a user's network. Those are not checked, because NaN may stand for a missing value."""
     max_similarity: float = 1.0
@@ -48,7 +52,9 @@ class DeviceRequest:
     """Time that the device's policy took after `decided_at_s`. The clock of a state machine stands still during an event."""
     decided_by: DecidedBy = "nobody"
     num_losses: int = 0
-    """How often it was lost with a tier above, or overdue."""
+    """How often a tier above has lost, refused or failed it, or was overdue."""
+    failed_on: tuple[tuple[bytes, Tier], ...] = ()
+    """The route and the tier of each refusal or error. It is not sent there again."""
     first_decision: Decision | None = None
     """As in Outcome."""
     hedge_at_s: float = math.inf
@@ -62,12 +68,27 @@ class DeviceRequest:
     """Expected size of the message on the uplink; 0 if there is none."""
     wan_bytes: int = 0
     above_s: tuple[float, ...] = ()
-    """Expected time of its computations on edge and cloud; empty if it does not leave the device."""
+    """Seconds that it is expected to add to the backlogs of edge and cloud; empty if it does not leave the device."""
 
     sent_to: str = ""
     """Name of the edge that it was last sent to."""
     spent_joules: float = 0.0
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
+
+
+def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable[DeviceRequest]) -> list[float]:
+    """The backlogs that a request will find on the edge and the cloud of a route, in seconds.
+
+    Each is the last report, plus the device's other requests that this report cannot contain. Policies, admission and hedging use them.
+    """
+    reports = up.list_backlogs()
+    backlogs_s = [backlog_s for backlog_s, _ in reports]
+    for other in unfinished:
+        if other is not request and other.task.route in (None, up.name):
+            arrived_at_s = up.acknowledged_at_s.get(other.task.request_id, math.inf)
+            for index, work_s in enumerate(other.above_s):
+                backlogs_s[index] += work_s * (arrived_at_s > reports[index][1])
+    return backlogs_s
 
 
 def check_decision(manifest: Manifest, decision: Decision, max_similarity: float, counters: Counter[str]) -> None:

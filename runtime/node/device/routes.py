@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from drlctl.runtime import routes
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
+from drlctl.runtime.messages import TIERS, Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
 from drlctl.runtime.messages.telemetry import NO_CONTENTION
 from drlctl.runtime.node.device.hedging import device_only
-from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -36,7 +36,6 @@ class Routes:
         self._topology = topology
         self._requests = requests
         self._chooses = topology.routing_in_force != "home"
-        self._tells_cores = self._chooses or bool(topology.edges)
         self.reset()
 
     def reset(self) -> None:
@@ -49,7 +48,7 @@ class Routes:
         task = request.task
         peers = self._node.peers.routes
         failing = [peer.breakers.avoided(at_s) for peer in peers]
-        views = [self._view(peer, task, avoided, at_s) for peer, avoided in zip(peers, failing, strict=True)]
+        views = [self._view(peer, request, avoided, at_s) for peer, avoided in zip(peers, failing, strict=True)]
         if len(views) < 2:
             task.route = peers[0].name if self._chooses and peers else None
             return views[0] if views else NO_ROUTE, ()
@@ -74,6 +73,26 @@ class Routes:
         if peer is not None and self._chooses:
             task.route = peer.name
         return peer is not None
+
+    def exclude(self, request: DeviceRequest) -> bool:
+        """Keep a request away from the server that has refused or failed it. Returns whether there is another one."""
+        task = request.task
+        if (peer := self._node.peers.of(task)) is not None:
+            request.failed_on += ((peer.name, task.last_server),)
+        return task.last_server == "cloud" or bool(self._node.peers.further)
+
+    def judge(self, request: DeviceRequest, task: Task, at_s: float, *, is_valid: bool) -> None:
+        """Tell the breakers of a request's answer. If the device's own is invalid too, the input was to blame and not the server."""
+        peers = self._node.peers
+        if task.answered_at_s and (peer := peers.of(task)) is not None:
+            if is_valid:
+                peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
+            elif request.submit.decision is None:
+                peer.breakers.failed(task.last_server, at_s)
+        elif not is_valid:
+            for name, tier in request.failed_on:
+                if name in peers.by_name:
+                    peers.by_name[name].breakers.answered([tier])
 
     def is_direct(self, task: Task) -> bool:
         """Whether a task's route leads straight to the cloud."""
@@ -113,7 +132,7 @@ class Routes:
             cloud=routes.leg_of(view.wan, 0.0, 1.0),
             reaches_cloud=view.cloud.reachable,
             is_direct=peer.connection.leads_to_cloud,
-            cores=max(view.edge.cores, 1),
+            cores=max(view.edge.cores, 1) * view.edge.batch_gain,
             num_own=sum(other.uplink_bytes > 0 and other.task.route == peer.name for other in self._requests.values()),
             edge_jobs=view.contention[0],
             last_turn=self._last_turns.get(peer.name, 0),
@@ -121,7 +140,8 @@ class Routes:
 
     # ------------------------------------------------------------ views
 
-    def _view(self, peer: Peer, task: Task, failing: list[Tier], at_s: float) -> RouteView:
+    def _view(self, peer: Peer, request: DeviceRequest, failing: list[Tier], at_s: float) -> RouteView:
+        task = request.task
         up = peer.connection
         unsent_bytes = wan_bytes = on_edge = in_cloud = 0
         same_link = [None, up.name, *(other.name for other in up.on_same_link)]
@@ -133,8 +153,11 @@ class Routes:
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
         uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
-        avoided = self._avoided(up, task, failing, at_s)
-        known = {node.tier: node for node in up.telemetry(at_s) if node.tier not in avoided}
+        avoided = self._avoided(up, task, failing, at_s) + [tier for name, tier in request.failed_on if name == up.name]
+        backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values()), strict=True))
+        known = {
+            node.tier: replace(node, backlog_s=backlogs_s.get(node.tier, 0.0)) for node in up.telemetry(at_s) if node.tier not in avoided
+        }
         if up.leads_to_cloud:
             known = {"edge": known["cloud"]} if "cloud" in known else {}
             on_edge = in_cloud
@@ -152,7 +175,9 @@ class Routes:
         )
 
     def _edge_view(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
-        return node_view(edge, num_own, self._time_factor(edge, task), edge.cores) if self._tells_cores else node_view(edge, num_own)
+        if self._node.peers.further or self._topology.edges or edge.batch_gain > 1:
+            return node_view(edge, num_own, self._time_factor(edge, task), edge.cores)
+        return node_view(edge, num_own)
 
     def _time_factor(self, server: NodeTelemetry, task: Task) -> float:
         """A cost model that follows reported speeds has those of the home edge, so other servers are compared with that."""
@@ -194,7 +219,7 @@ def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores
     """The view of a node that has sent this report."""
     return NodeView(
         backlog_s=node.backlog_s, num_waiting=node.num_waiting, num_own=num_own, age_s=node.age_s,
-        time_factor=time_factor, cores=cores,
+        time_factor=time_factor, cores=cores, batch_gain=node.batch_gain,
     )  # fmt: skip
 
 

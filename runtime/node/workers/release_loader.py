@@ -97,6 +97,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._configurator = configurator
         self.power: ComputePower | None = None
         """As the device has measured it with its first model."""
+        self.has_resumed = False
+        """Whether the node has started with the release that it used last."""
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
@@ -129,6 +131,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         configured = self._configurator.number if self._configurator is not None else 0
         if (ref := self._kept()) is not None and configured in (0, ref.number):
             if not (loaded := self._attempt(ref, None)).error:
+                self.has_resumed = True
                 self._keep(ref)
                 return loaded
             log.warning("release %d of the last start is not used: %s", ref.number, loaded.error)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.speed import SpeedEstimate, Timing, measure_speed
+from drlctl.runtime.inference.speed import SpeedEstimate, Timing, check_speed, measure_speed
 from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 
@@ -25,6 +25,10 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 15.0, 60.0
 """The pause between two measurements doubles between these.  The first is short, because a host is often busy when a node starts."""
 PAUSE_FACTOR = 100
 """The longest pause is also at least so many times the duration of a measurement."""
+NUM_FULL = 2
+"""Later measurements are single runs, because a full one occupies a small device for seconds."""
+SLOW_FACTOR, CHECK_S = 2.0, 0.4
+"""A server that is so many times slower than it once was runs the model after each such pause, while devices could use it."""
 
 
 @dataclass(slots=True)
@@ -34,6 +38,12 @@ class _Version:
     measured_at_s: float = -math.inf
     pause_s: float = 0.0
     """0 until it has been measured."""
+    fastest: Speed | None = None
+    """Of its measurements."""
+    num_full: int = 0
+    """Measurements of all variants and stages."""
+    is_check: bool = False
+    """Whether its next measurement is only one run."""
 
 
 class _Measurement(NamedTuple):
@@ -86,13 +96,16 @@ class SpeedMeter:
         for version in self._versions.values() if self._may_measure else ():
             self._take(self._measure(version))
 
-    def speeds(self, at_s: float, *, may_repeat: bool) -> dict[str, Speed]:
-        """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`."""
+    def speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
+        """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
+
+        `is_needed`: whether nodes below are in use.
+        """
         self._find_versions()
         while self._thread.done:
             self._take(self._thread.done.popleft())
         if self._may_measure and not self._is_measuring:
-            self._start_due(at_s, may_repeat=may_repeat)
+            self._start_due(at_s, may_repeat=may_repeat, is_needed=is_needed)
         speeds = {name: self._speed(version, at_s) for name, version in self._versions.items()}
         return {name: speed for name, speed in speeds.items() if speed is not None}
 
@@ -108,9 +121,12 @@ class SpeedMeter:
         for name, engine in engines.items():
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
-    def _start_due(self, at_s: float, *, may_repeat: bool) -> None:
+    def _start_due(self, at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
         for version in self._versions.values():
-            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= version.pause_s
+            speed = self._speed(version, at_s)
+            is_slow = bool(is_needed and speed and version.fastest and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown)
+            version.is_check = is_slow or version.num_full >= NUM_FULL
+            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= (CHECK_S if is_slow else version.pause_s)
             if not version.pause_s or (may_repeat and is_stale):
                 self._is_measuring = True
                 self._thread.submit(version)
@@ -126,7 +142,10 @@ class SpeedMeter:
 
         speed = None
         try:
-            speed = measure_speed(version.engine, must_stop, self._tier)
+            if version.is_check and version.fastest is not None:
+                speed = check_speed(version.engine, version.fastest, self._tier)
+            else:
+                speed = measure_speed(version.engine, must_stop, self._tier)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
             log.debug("%s cannot be measured on random inputs: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
@@ -135,6 +154,8 @@ class SpeedMeter:
         version, speed, began_at_s, ended_at_s = measurement
         if speed is not None:
             version.estimate.measured(speed)
+            version.num_full += not version.is_check
+            version.fastest = min(speed, version.fastest or speed, key=lambda one: one.slowdown)
         longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))
         version.pause_s = min(max(2 * version.pause_s, FIRST_PAUSE_S), longest_s)
         version.measured_at_s = ended_at_s

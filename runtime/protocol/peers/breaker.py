@@ -17,7 +17,7 @@ from drlctl.runtime.messages import NodeTelemetry, Tier
 MAX_FAILURES = 3
 """Failed requests in a row after which a tier is avoided."""
 FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 2.0
+LONGEST_PAUSE_S = 1.0
 
 
 @dataclass(slots=True)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from typing import Literal
 
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Tier, client_of
+from drlctl.runtime.messages import TIERS, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Result, Tier, client_of, local_id
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
@@ -63,6 +64,8 @@ class Connection:
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
+        self.acknowledged_at_s: dict[int, float] = {}
+        """Local id of a request without a result -> when its acknowledgement came."""
         self.on_same_link: Sequence[Connection] = ()
         """A device's connections to other edges over the same uplink. They have its queue and its rate in common."""
 
@@ -119,6 +122,7 @@ class Connection:
     def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float) -> None:
         """A payload is on the link."""
         due_at_s = at_s + link_estimate.until_acknowledged_s(self.estimate, self._transfers, size_bytes, at_s)
+        self.acknowledged_at_s.pop(transfer_id, None)
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
             del self._on_the_way[next(iter(self._on_the_way))]
@@ -270,11 +274,20 @@ class Connection:
         """The node received the payload. `queue` as in Ack."""
         if queue is not None:
             self._acknowledged = (*queue, at_s)
+            self.acknowledged_at_s[transfer_id] = at_s
+            if len(self.acknowledged_at_s) > MAX_TRANSFERS:
+                del self.acknowledged_at_s[next(iter(self.acknowledged_at_s))]
         transfer = self._on_the_way.pop(transfer_id, None)
         if transfer is not None:
             link_estimate.on_ack(self.estimate, transfer, at_s)
             for other in self.on_same_link:
                 link_estimate.share_rate(self.estimate, other.estimate)
+
+    def on_result(self, result: Result, size_bytes: int, at_s: float) -> None:
+        """Measure the way down, also with a result that comes too late."""
+        acknowledged_at_s = self.acknowledged_at_s.pop(local_id(result.client, result.request_id), None)
+        if acknowledged_at_s is not None and result.spans:
+            link_estimate.on_answer(self.estimate, size_bytes, acknowledged_at_s + result.spans[0].dwell_s, at_s)
 
     def forget(self, transfer_id: int) -> None:
         """Stop waiting for the payload's acknowledgement."""
@@ -342,18 +355,13 @@ class Connection:
         """Whether the node has reported that it is the cloud."""
         return bool(self._nodes) and self._nodes[0].tier == "cloud"
 
-    @property
-    def cores(self) -> dict[Tier, int]:
-        """Reported cores of the node and of those above it."""
-        return {node.tier: node.cores for node in self._nodes}
-
-    @property
-    def backlogs_s(self) -> dict[Tier, float]:
-        """Reported backlog of the node and of those above it."""
-        backlogs_s = {node.tier: node.backlog_s for node in self._nodes}
-        if backlogs_s and self._acknowledged is not None:
-            backlogs_s[self._nodes[0].tier] = self._acknowledged[0]
-        return backlogs_s
+    def list_backlogs(self) -> list[tuple[float, float]]:
+        """For edge and cloud: the reported backlog, and the time until which it contains the acknowledged requests."""
+        reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
+        if reports and self._acknowledged is not None:
+            backlog_s, _, acknowledged_at_s = self._acknowledged
+            reports[self._nodes[0].tier] = backlog_s, acknowledged_at_s
+        return [reports.get(tier, (0.0, math.inf)) for tier in TIERS[1:]]
 
     @property
     def paces(self) -> dict[Tier, float]:
@@ -373,6 +381,8 @@ class Connection:
             age_s=link_estimate.age_s(self.estimate, at_s),
             overdue_s=link_estimate.overdue_s(self.estimate, self._transfers, at_s),
             mean_jobs=contention.mean_jobs(self._jobs, at_s),
+            answer_bytes=self.estimate.answer_bytes,
+            answer_s=link_estimate.recent_answer_s(self.estimate, at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimate.delay_s
         return (own, *(msgspec.structs.replace(link, age_s=link.age_s + extra_s, overdue_s=0.0) for link in self._links))

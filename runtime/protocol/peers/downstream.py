@@ -38,7 +38,7 @@ class Downstream:
 
     def __init__(self, bytes_of: BytesOf = sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
-        self._bytes_of = bytes_of
+        self.bytes_of = bytes_of
         self._nodes: dict[bytes, _Node] = {}
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
@@ -119,5 +119,5 @@ class Downstream:
 
     def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload) -> Send:
         """Send a payload."""
-        size = self._bytes_of(message, payload)
+        size = self.bytes_of(message, payload)
         return Send(target="down", peer=peer, message=message, payload=payload, request_id=transfer_id, num_bytes=size)

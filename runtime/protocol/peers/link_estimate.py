@@ -1,4 +1,4 @@
-"""Estimates of a link's rate and delay, from the times of acknowledgements and pings.
+"""Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
 The compiled simulator compiles this module.
@@ -28,6 +28,8 @@ JITTER_S = 0.05
 """A small payload can take this long on a fast link, so that is no reason for a probe."""
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
+ANSWER_LASTS = 20.0
+"""A measurement of the way down counts for LARGE_LASTS_S and so many of its sending times. Then a request may try a slow link again."""
 MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
 """Weights of a new time. Source: RFC 6298, 2011, section 2."""
 
@@ -73,6 +75,11 @@ class LinkEstimate:
     late_s: float = 0.0
     """Mean time by which acknowledgements come later than expected."""
     late_deviation_s: float = 0.0
+    answer_bytes: float = 0.0
+    """Mean size of the large answers on the way down."""
+    answer_s: float = 0.0
+    """Their mean sending time."""
+    answered_at_s: float = -math.inf
 
 
 # ---------------------------------------------------------------- measurements
@@ -104,6 +111,17 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.is_current = is_large or link.large_at_s == -math.inf  # else the link has had no gap for a probe
 
 
+def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
+    """An answer has arrived. An empty one would have come at `empty_at_s`: with the acknowledgement, plus the time on the nodes above."""
+    is_known = recent_answer_s(link, at_s) > 0
+    if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
+        return
+    weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
+    link.answer_s += weight * (max(at_s - max(empty_at_s, link.answered_at_s), SHORTEST_S) - link.answer_s)
+    link.answer_bytes += weight * (num_bytes - link.answer_bytes)
+    link.answered_at_s = at_s
+
+
 def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
     """A ping was answered. `was_alone`: whether no payload was on the link before it."""
     round_trip_s = max(round_trip_s, 0.0)
@@ -122,7 +140,7 @@ def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
-    link.late_s = link.late_deviation_s = link.last_s = 0.0
+    link.late_s = link.late_deviation_s = link.last_s = link.answer_s = 0.0
 
 
 def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
@@ -155,6 +173,11 @@ def needs_probe(link: LinkEstimate, at_s: float) -> bool:
 def age_s(link: LinkEstimate, at_s: float) -> float:
     """Time since the last measurement of the rate."""
     return at_s - link.measured_at_s if link.measured_at_s > -math.inf else UNKNOWN_AGE_S
+
+
+def recent_answer_s(link: LinkEstimate, at_s: float) -> float:
+    """The sending time of a large answer; 0 if it was not measured lately."""
+    return link.answer_s if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s else 0.0
 
 
 def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:

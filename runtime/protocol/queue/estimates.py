@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.messages import Decision
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.messages import Decision, Result, Span
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
-from drlctl.runtime.transport.codecs.payload import IDENTITY
-from drlctl.runtime.transport.frames import HEADER_BYTES
+from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
+from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, sealed_bytes
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
+
+
+def expect_result_bytes(manifest: Manifest, wants_objects: bool, bytes_of: BytesOf = sealed_bytes) -> int:
+    """Size of a Result message with the outputs of the last exit, or with ten objects."""
+    answer = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
+    if wants_objects:
+        answer = [np.zeros((10, 6), np.float32)]
+    return bytes_of(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), pack(answer))
 
 
 class PayloadSizes:

@@ -138,6 +138,20 @@ class Scheduler:
         """Number of waiting jobs."""
         return self._queue.num_waiting
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job runs."""
+        return bool(self._started)
+
+    @property
+    def batch_gain(self) -> float:
+        """The factor by which full batches raise the node's throughput, for the variant that gains least."""
+        size = self._identity.batching.max_batch
+        if size == 1:
+            return 1.0
+        fractions = (fraction for variants in self._identity.fixed_fractions.values() for fraction in variants.values())
+        return size / affine_batch_s(1.0, min(fractions, default=0.0), size)
+
     def backlog_s(self, at_s: float) -> float:
         """Expected seconds until a job behind all others would start."""
         return self._queue.backlog_s(at_s)
@@ -148,7 +162,7 @@ class Scheduler:
 
     def load_s(self, hosted: HostedModel, decision: Decision, at_s: float) -> float:
         """The seconds that a decision adds to the backlog of a busy node, at the pace of the latest computations."""
-        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / self._identity.cores
+        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / (self._identity.cores * self.batch_gain)
 
     def expected_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""
@@ -176,6 +190,16 @@ class Scheduler:
         manifest = hosted.manifest
         paces = up.paces
         return [slowdown * paces.get(tier, 0.0) * manifest.expected_s(decision, tier) for tier, slowdown in self._above]
+
+    def expect_loads_above(self, hosted: HostedModel, decision: Decision, up: Connection) -> tuple[float, ...]:
+        """The seconds that a device's request adds to the backlogs of edge and cloud. A tier without a recent pace has its usual speed."""
+        loads_s = {}
+        for node in up.last_telemetry:
+            slowdown = dict(self._above).get(node.tier, 1.0) * node.pace or node.slowdown(hosted.version) or 0.0
+            loads_s[node.tier] = (
+                slowdown * node.time_factor * hosted.manifest.expected_s(decision, node.tier) / (node.cores * node.batch_gain)
+            )
+        return loads_s.get("edge", 0.0), loads_s.get("cloud", 0.0)
 
     def time_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> float:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""

@@ -10,7 +10,7 @@ It serves one or more workers, whose jobs cannot be interrupted.
 from __future__ import annotations
 
 import math
-from itertools import count
+from itertools import count, groupby
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidConfig
@@ -172,7 +172,7 @@ class TenantQueue:
         return self._fair.num_waiting
 
     def backlog_s(self, at_s: float) -> float:
-        """Expected seconds until a job behind all others would start, without the gain from future batches."""
+        """Expected seconds until a job behind all others would start."""
         return self._wait_s(self._fair.waiting_s, at_s)
 
     def backlogs(self) -> tuple[TenantBacklog, ...]:
@@ -183,7 +183,7 @@ class TenantQueue:
     def expected_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
-        Expiry and batches shorten the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
+        Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
         offer later may add to it (`FairQueue.ahead_s`). Takes time proportional to the number of waiting jobs.
         """
         return self._wait_s(self._fair.ahead_s(tenant or self._first), at_s)
@@ -240,13 +240,27 @@ class TenantQueue:
         num_waiting = self._fair.num_waiting
         if num_waiting < num_idle:
             return 0.0
-        pace = self._pace.expected(at_s)
+        overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
+        pace = max(self._pace.expected(at_s), min(overruns, default=0.0))
         rests_s = [max(0.0, pace * expected_s - (at_s - started_at_s)) for started_at_s, expected_s in self.running.values()]
-        ahead_s *= pace
+        ahead_s *= pace * self._find_batched_share()
         if num_idle:  # jobs are about to start there
             rests_s.append(ahead_s / num_waiting)
             ahead_s -= num_idle * rests_s[-1]
         return min(rests_s) + max(0.0, ahead_s) / self._num_workers
+
+    def _find_batched_share(self) -> float:
+        """The time of the waiting jobs in batches, over their time one by one. Neighbours in a lane with the same key form a batch."""
+        if self._batching.max_batch == 1 or self._batch_s is None or not self._fair.waiting_s:
+            return 1.0
+        saved_s = 0.0
+        for lane in self._fair.lanes.values():
+            for key, jobs in groupby(lane.jobs, lambda item: item.key):
+                if key is not None:
+                    num_jobs = len(list(jobs))
+                    fixed_s = 2 * self._batch_s(key, 1) - self._batch_s(key, 2)
+                    saved_s += fixed_s * (num_jobs - math.ceil(num_jobs / self._batching.max_batch))
+        return 1 - saved_s / self._fair.waiting_s
 
 
 def _over_quota(tenant: str, retry_after_s: float) -> Refusal:

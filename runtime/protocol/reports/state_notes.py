@@ -33,7 +33,7 @@ class StateNotes:
         """What has changed since the last call."""
         notes = [*self._check_overload(counters, at_s), *self._check_failures(counters, at_s), *self._check_fallback(counters)]
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
-            notes.append(Note(text="requests of a lost node were decided again", details={"requests": num_again - self._num_again}))
+            notes.append(Note(text="requests were tried elsewhere", details={"requests": num_again - self._num_again}))
             self._num_again = num_again
         if counters.get("over_max_similarity") and not self._has_noted_limit:
             notes.append(Note(text="decisions that exceed max_similarity are not carried out", level="warning"))

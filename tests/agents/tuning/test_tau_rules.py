@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
@@ -56,6 +57,7 @@ def test_tuned_rules_are_as_good_as_their_start(monkeypatch: pytest.MonkeyPatch)
     """On the episodes of the tuning, no fixed tau beats the best one, nor the threshold.  Every rule makes the loss fall."""
     monkeypatch.setattr(tau_rules, "NUM_EPISODES", 4)
     scenario, profile = scenario_and_profile()
+    scenario = replace(scenario, objective=replace(scenario.objective, loss_drop=100 * scenario.objective.loss_drop))  # so that rounds pay
     assert scenario.job is not None
     episodes = HeldOut(scenario, profile, None, 4, first_seed=FIRST_SEED)
 

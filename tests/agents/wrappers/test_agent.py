@@ -39,7 +39,8 @@ def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algori
     taus = set()
     while info["observation"] is not None:
         decision = policy.decide(info["observation"])
-        features, *_, info = env.step(agent.predict(features, deterministic=True)[0])
+        masks = {"action_masks": env.action_masks()} if algorithm == "maskable" else {}
+        features, *_, info = env.step(agent.predict(features, deterministic=True, **masks)[0])
         assert decision == info["decision"]
         taus.add(decision.tau)
     assert (taus != {None}) == has_job

@@ -43,7 +43,7 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
     prediction, factor = Predictor(model).predict(raw), {name: factors[:, None] for name, factors in prices.factors.items()}
     deadline_s, miss, error = raw.deadline_s[:, None], prediction.miss, np.array(model.expected_error)
     cost = factor["latency"] * objective.latency_per_s * np.minimum(prediction.latency_s, deadline_s)
-    cost = cost + factor["miss"] * objective.miss * miss + factor["error"] * objective.error * np.where(miss > 0, 1.0, error)
+    cost = cost + factor["miss"] * objective.miss * miss + factor["error"] * objective.error * (miss + (1 - miss) * error)
     cost = cost + factor["energy"] * objective.energy_per_joule * prediction.energy_joules  # other weights are 0 in the fixed scenario
     cost = cost + device_price * np.array(model.device_s) + edge_price * np.array(model.edge_s)
     cost = np.where(prediction.allowed, cost + sending_price * np.minimum(prediction.sending_s, deadline_s), np.inf)

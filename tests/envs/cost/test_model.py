@@ -12,7 +12,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.link_rates import CellularRate
 from tests.envs.profiles import EXIT_ENDS, HEADER_BYTES, make_fixed_scenario, make_observation, make_profile
 
 
@@ -166,21 +165,6 @@ def test_split_decides_the_expected_error(profile: Profile, scenario: Scenario) 
     model = build_cost_model(msgspec.structs.replace(profile, variants=odd), scenario, split="test")
     assert model.split == "test"
     assert model.expected_error[model.find(decision(0, 7))] == pytest.approx(0.3)
-
-
-def test_rates_for_results_are_emulated_or_measured(profile: Profile, scenario: Scenario) -> None:
-    """The rate for results is the emulated link's, its median if it varies, or the measured uplink rate of a real link."""
-    topology = scenario.topology
-    varying = CellularRate(median_bytes_per_s=1e6, sigma=0.3)
-    links = {
-        "uplink": msgspec.structs.replace(topology.uplink, down_rate=varying),
-        "wan": msgspec.structs.replace(topology.wan, emulated=False),
-    }
-    changed = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, **links))
-    model = build_cost_model(profile, changed)
-    assert 0.5e6 < model.uplink_down_bytes_per_s < 2e6
-    assert model.wan_down_bytes_per_s == profile.wan.rate_bytes_per_s
-    assert build_cost_model(profile, scenario).uplink_down_bytes_per_s == 2_500_000
 
 
 # ---------------------------------------------------------------- what may leave the device

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
@@ -87,11 +88,11 @@ def test_candidates_are_the_predictors_numbers() -> None:
     features, prediction = ENCODER.encode(raw).candidates, Predictor(MODEL).predict(raw)
     T = MODEL.deadline_s
     slack_s = raw.deadline_s[:, None] - prediction.latency_s
-    with_queues = prediction.cost + MODEL.objective.latency_per_s * prediction.imposed_s
+    with_queues = QueuePrice(MODEL).values(raw).T
     best = np.where(prediction.allowed, with_queues, np.inf).min(axis=1, keepdims=True)
     prior = np.where(prediction.allowed, with_queues - best, BOUND)
     expected = {
-        "cost": np.where(prediction.allowed, prediction.cost, BOUND),
+        "cost": np.where(np.isfinite(with_queues), prediction.cost, BOUND),
         "prior_cost": prior,
         "latency": prediction.latency_s / T,
         "wait": prediction.wait_s / T,
@@ -107,7 +108,7 @@ def test_candidates_are_the_predictors_numbers() -> None:
     for name, values in expected.items():
         got = features[:, :, CANDIDATE[name]]
         np.testing.assert_allclose(got[~near], np.clip(values, -BOUND, BOUND)[~near], rtol=1e-4, atol=1e-4, err_msg=name)
-    np.testing.assert_array_equal(features[:, :, CANDIDATE["miss"]][~near], prediction.miss[~near])
+    np.testing.assert_allclose(features[:, :, CANDIDATE["miss"]], prediction.miss, atol=1e-4)
     imposed = features[:, :, CANDIDATE["device_imposed"] : CANDIDATE["edge_imposed"] + 1].sum(axis=2)
     small = prediction.imposed_s < T
     np.testing.assert_allclose(imposed[small], prediction.imposed_s[small] / T, rtol=1e-4, atol=1e-5)
@@ -165,7 +166,7 @@ def test_the_best_allowed_candidate_has_prior_cost_zero() -> None:
     assert (prior >= 0).all()
     assert (prior.min(axis=1) == 0).all()
     chosen = prior.argmin(axis=1)
-    with_queues = prediction.cost + MODEL.objective.latency_per_s * prediction.imposed_s
+    with_queues = QueuePrice(MODEL).values(raw).T
     best = np.where(prediction.allowed, with_queues, np.inf).min(axis=1)
     np.testing.assert_allclose(with_queues[np.arange(100), chosen], best, rtol=1e-5)
     assert prior[~features.mask] == pytest.approx(BOUND, rel=1e-5)
@@ -178,7 +179,10 @@ def test_mask_follows_reachability(edge: bool, cloud: bool) -> None:
     mask = ENCODER.encode_one(make_observation(edge__reachable=edge, cloud__reachable=cloud)).mask[0]
     for index, decision in enumerate(MODEL.decisions):
         (p, q), end = decision.cuts, MODEL.exit_ends[decision.exit]
-        assert mask[index] == ((edge or p == end) and (cloud or q == end)), decision.label()
+        is_reachable = (edge or p == end) and (cloud or q == end)
+        assert mask[index] <= is_reachable, decision.label()
+        if {p, q} <= {0, end}:  # others may be detours
+            assert mask[index] == is_reachable, decision.label()
 
 
 def test_without_device_only_everything_can_be_masked() -> None:

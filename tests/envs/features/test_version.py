@@ -14,10 +14,10 @@ from tests.envs.features.test_job import TRAITS, VIEW
 from tests.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
-    "1": [43.779421, 8694.4427, 975.55622],
-    "1+job": [93.912501, 8694.4427, 975.55622, 87.676237, 27.974076],
+    "2": [41.982558, 13393.626, 205.32654],
+    "2+job": [97.050002, 13393.626, 205.32654, 88.512511, 27.974076],
 }
-"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py and train the generalist again."""
+"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the generalist again."""
 NUM_STATES = 16
 PLAIN = build_cost_model(make_profile(), make_fixed_scenario())
 RADIO = RadioPower(states=RadioStates(tail_s=0.1))

@@ -78,6 +78,6 @@ def test_energy_is_predicted_as_it_is_charged(cut: int) -> None:
     decision = Decision(model="digits-cnn", variant="fp32", cuts=(cut, 7), exit=2)
     prediction, index = Predictor(system.cost_model).predict_one(step.observation), system.cost_model.find(decision)
     (outcome,) = (one for one in system.replay(1, {0: decision}) if one.request_id == 0)
-    assert (outcome.status, prediction.miss[index]) == ("deadline", 1.0)
+    assert (outcome.status, prediction.miss[index] > 0.8) == ("deadline", True)
     assert prediction.sending_s[index] > scenario.workload.deadline_s
     assert prediction.energy_joules[index] == pytest.approx(outcome.energy_joules)

@@ -109,7 +109,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
             RawState.from_observation(observation), 0, request_id=observation.request_id, model=observation.model,
             at_s=observation.at_s, device_num_waiting=observation.nodes[0].num_waiting,
         )  # fmt: skip
-        assert again == msgspec.structs.replace(observation, route="")
+        assert again == msgspec.structs.replace(observation, route="", answer_bytes=0)
 
 
 @pytest.mark.slow
@@ -122,7 +122,7 @@ def test_a_device_that_only_encodes_is_used() -> None:
     system = EventSystem(scenario, profile)
     exit_path = system.cost_model.exit_path_decision.index(system.cost_model.find(decision))
     outcomes = system.replay(SEED, dict.fromkeys(range(300), decision))
-    answered = [outcome for outcome in outcomes if outcome.status == "ok"]
+    answered = [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision == decision]
     assert len(answered) > 20
     for outcome in answered:
         times = outcome.breakdown

@@ -39,7 +39,12 @@ def test_decoding_has_a_speed_of_its_own() -> None:
 
 
 def test_a_stall_and_a_few_requests_change_nothing() -> None:
-    assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([50.0] * 4) == MEASURED
+    assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([5.0] * 4) == MEASURED
+
+
+@pytest.mark.parametrize(("slowdowns", "expected"), [([10.0] * 30 + [40.0, 35.0], 35.0), ([90.0] * 30 + [20.0, 18.0], 20.0)])
+def test_a_sudden_change_counts_after_two_long_requests(slowdowns: list[float], expected: float) -> None:
+    assert after(slowdowns).slowdown == pytest.approx(expected)
 
 
 def test_requests_beside_others_are_expected_to_have_one_thread() -> None:

@@ -295,7 +295,7 @@ def test_a_mutated_message_decodes_or_is_malformed(case: tuple[Message, list[np.
         ([b"x"] * (MAX_FRAMES + 1), f"1..{MAX_FRAMES} frames"),
         ([b"x" * (MAX_HEADER_BYTES + 1)], "header must have at most"),
         ([b"drl4", bytes(MAX_TENSOR_BYTES + 1)], "message must have at most"),
-        ([b"drl9\x92"], "upgrade drlctl on this host"),
+        ([b"drl99\x92"], "upgrade drlctl on this host"),
     ],
 )
 def test_sizes_are_bounded_before_decoding(frames: list[bytes], words: str) -> None:

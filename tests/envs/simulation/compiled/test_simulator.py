@@ -60,6 +60,7 @@ def worlds() -> dict[str, Scenario]:
         "real links": changed(topology__wan=LinkConfig(emulated=False), topology__uplink=LinkConfig(emulated=False)),
         "few in flight": changed(topology__max_in_flight=3),
         "several cores": changed(
+            topology__hedge=False,  # backups would fill the device, and only nodes drop jobs that have waited longer than expected
             topology__device=TierConfig(full_model_s=0.06, cores=2),
             topology__edge=TierConfig(full_model_s=0.01, cores=3),
             workload__rate_per_s=40.0,

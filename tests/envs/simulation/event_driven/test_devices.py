@@ -52,8 +52,8 @@ def test_devices_on_one_edge_delay_each_other() -> None:
 
 def test_devices_are_spread_over_the_edges() -> None:
     """With two edges, the second device uses the second one and does not change the first one's latencies."""
-    alone = first_latencies_s(scenario_of(1, num_edges=2), ON_EDGE)
-    assert first_latencies_s(scenario_of(2, num_edges=2), ON_EDGE) == pytest.approx(alone, abs=1e-9)
+    alone = first_latencies_s(scenario_of(1, num_edges=2, routing="home"), ON_EDGE)
+    assert first_latencies_s(scenario_of(2, num_edges=2, routing="home"), ON_EDGE) == pytest.approx(alone, abs=1e-9)
 
 
 class Alternating:

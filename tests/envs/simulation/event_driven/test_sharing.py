@@ -29,9 +29,11 @@ def alone_s() -> float:
 
 
 def wide(scenario: Scenario) -> Scenario:
-    """The scenario with an uplink that never delays requests."""
+    """The scenario with an uplink that never delays requests, and a device that leaves them all to the edge."""
     uplink = scenario.topology.wan
-    return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink, max_in_flight=512))
+    return msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink, max_in_flight=512, hedge=False)
+    )
 
 
 def median_s(outcomes: list[Outcome]) -> float:

@@ -137,7 +137,7 @@ def test_shared_edges_have_background_load(cost_model: CostModel) -> None:
         assert (off.background, off.workload, technique.off.decision) == (on.background, on.workload, technique.on.decision)
         assert not event_driven_features(off)
         assert on.topology != off.topology
-        assert msgspec.structs.replace(on.topology, edge=off.topology.edge, routing=None) == off.topology
+        assert msgspec.structs.replace(on.topology, edge=off.topology.edge, routing=off.topology.routing) == off.topology
     routes = shown["routes"]
     assert [trial.scenario.topology.servers_of("device", 0) for trial in (routes.off, routes.on)] == [("edge",), ("edge", "edge-1")]
     flood = shown["multi-tenancy"].on.scenario

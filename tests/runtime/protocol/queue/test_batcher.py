@@ -47,7 +47,7 @@ def test_same_keys_run_together_up_to_the_limit() -> None:
     queue = make_queue(max_batch=3)
     offer(queue, [("a", KEY)] * 5)
     assert start(queue) == [0, 1, 2]
-    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + 2)
+    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + affine(2))
     queue.finished()
     assert start(queue, 2.2) == [3, 4]
 

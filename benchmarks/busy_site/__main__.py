@@ -1,0 +1,116 @@
+"""A busy site beside HAProxy and a script: the share of requests that get the untouched model's answer in time.
+
+    python -m benchmarks.busy_site WORK CLASSIFIER.onnx PHOTOS --detector YOLOV8.onnx --traces UPLINKS.jsonl.gz
+
+All systems get the same requests over HTTP, the same quotas of processor time, and the same links, which the kernel shapes.
+It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp.  A system takes about seven minutes for a seed.
+WORK/runs keeps each run with all its requests, and a later call plays only those that are missing.
+docs/concepts/busy-site.md describes the situations and the systems.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import signal
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import fmean
+
+import msgspec
+
+from benchmarks.busy_site.inputs import prepare_inputs, time_model
+from benchmarks.busy_site.machines import Machines
+from benchmarks.busy_site.play import play
+from benchmarks.busy_site.results import SiteRun, print_table, print_verdict, read_runs
+from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
+from benchmarks.busy_site.systems import LOSSY, RIVALS, SYSTEMS, DrlctlSystem, RivalSystem, System
+from benchmarks.network import become_device
+from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
+
+TRAINING = ("quiet", "near", "over")
+"""The situations whose records `drlctl-trained` learns from, with the seed 0."""
+
+
+def read_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("work", type=Path)
+    parser.add_argument("classifier", type=Path, help="such as ResNet-50, with a fixed size and ImageNet's normalisation")
+    parser.add_argument("photos", type=Path, help="folder with about 700 photographs of the classifier's classes")
+    parser.add_argument("--detector", type=Path, help="with a fixed size [default: no row detector]")
+    parser.add_argument("--traces", type=Path, help="measured uplinks with outages [default: no row mobile]")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=list(SITUATIONS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3, 4, 5])
+    parser.add_argument("--predict", action="store_true", help="after each run of drlctl, print what `evaluate --site` expects")
+    parser.add_argument("--short", action="store_true", help="only see that it works: two seconds of requests, and no quotas")
+    return parser.parse_args()
+
+
+def takes_part(system: str, situation: str, given: argparse.Namespace) -> bool:
+    if system in LOSSY:
+        return situation in ("over", "thin")
+    if situation == "detector":
+        return given.detector is not None and system != "drlctl-trained"
+    return situation != "mobile" or given.traces is not None
+
+
+def run_systems(names: list[str], machines: Machines, share: float, given: argparse.Namespace) -> None:
+    """Play the runs that the folder lacks.  The systems take turns, because a shared host changes its speed.  The last is a site."""
+    work = machines.work
+    site = DrlctlSystem(names[-1], machines)
+
+    def run(name: str, system: System, row: str, seed: int) -> SiteRun:
+        situation = SITUATIONS[row]
+        rates_mbit = situation.draw_rates(given.traces, seed)
+        arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(work, seed)
+        bound = compute_bound(situation, arrivals, rates_mbit, min(time_model(work, situation.model)) / share)
+        return SiteRun(name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit))
+
+    needs_training = names[-1] == "drlctl-trained"
+    for row, seed, name in itertools.product(given.situations, given.seeds, names):
+        path = work / "runs" / f"{name}.{row}.{seed}.json"
+        if name not in given.systems or not takes_part(name, row, given) or path.exists():
+            continue
+        if needs_training:
+            for recorded in TRAINING:
+                run(name, site, recorded, 0)
+            site.train()
+            needs_training = False
+        if name == names[-1]:
+            site.forget_requests()
+            done = run(name, site, row, seed)
+            if given.predict and len(done.played.replies) >= FEWEST_REQUESTS:
+                done.predicted = site.predict()
+        else:
+            with machines.set_aside():
+                done = run(name, RivalSystem(name, machines), row, seed)
+        path.write_bytes(msgspec.json.encode(done))
+        print(done.describe(), file=sys.stderr)
+
+
+def main() -> None:
+    given = read_arguments()
+    become_device()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    work = given.work.resolve()
+    (work / "runs").mkdir(parents=True, exist_ok=True)
+    prepare_inputs(work, given.photos, {name: file for name in ("classifier", "detector") if (file := getattr(given, name))})
+    host_s = fmean(time_model(work, "classifier"))
+    share = 1.0 if given.short else min(1.0, host_s / SERVER_S)
+    print(f"The classifier takes {host_s / share * 1e3:.0f} ms on the first server.  The situations are made for {SERVER_S * 1e3:.0f} ms.")
+    with ExitStack() as stack:
+        machines = Machines(stack, work, None if given.short else share)
+        for names in ([*RIVALS, "drlctl"], ["drlctl-trained"], [*LOSSY]):
+            run_systems(names, machines, share, given)
+    runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
+    print("Percent of the requests with the untouched model's answer in time")
+    print_table(runs, SiteRun.count_right, with_bound=True)
+    print("\nMedian latency of the answers in time, in ms")
+    print_table(runs, SiteRun.find_median_ms)
+    print_verdict(runs)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,115 @@
+"""The machines of the site: groups of processes with a home folder, a core, and a quota of its time.
+
+The first server has the last core of this host.  The other machines, the links and the client share the first.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from benchmarks.busy_site.situations import SPEEDS
+from benchmarks.network import Network
+
+CGROUPS = Path("/sys/fs/cgroup")
+PERIOD_US = 10_000
+START_S = 300.0
+
+
+def make_environment(home: Path) -> dict[str, str]:
+    """The variables of a machine that has all its files in this folder."""
+    home.mkdir(parents=True, exist_ok=True)
+    return {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "DRLCTL_"))} | {"HOME": str(home)}
+
+
+class Machines:
+    """Starts and signals processes.  `share`: the first server's part of a core; None for no quotas.  `stack` ends everything."""
+
+    def __init__(self, stack: ExitStack, work: Path, share: float | None) -> None:
+        self.work = work
+        self._share = share
+        self.has_quotas = share is not None
+        self.cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, self.cores[:1])
+        self._groups: dict[str, Path] = {}
+        self._processes: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
+        for name in SPEEDS if share else ():
+            root = CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS
+            self._groups[name] = root / f"busy-site-{os.getpid()}-{name}"
+            self._groups[name].mkdir()
+            stack.callback(self._remove_group, self._groups[name])
+        self.network = Network(stack)
+        stack.callback(self.stop, *SPEEDS)
+
+    def _remove_group(self, group: Path) -> None:
+        self.wait_until(lambda: not (group / "cgroup.procs").read_text(), f"the end of the processes in {group}")
+        group.rmdir()
+
+    def set_quotas(self, *, in_force: bool) -> None:
+        """Without quotas, machines are installed faster."""
+        for name, group in self._groups.items():
+            quota_us = round(PERIOD_US * SPEEDS[name] * self._share) if self._share and in_force else PERIOD_US
+            if (group / "cpu.max").exists():
+                (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
+            else:
+                (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
+                (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+
+    def start(self, name: str, *command: object, is_read: bool = False) -> subprocess.Popen[bytes]:
+        """Start a process, whose output goes into the machine's log unless it `is_read`."""
+        core = self.cores[-1 if name == "first" else 0]
+        host = "device" if name.startswith("camera") else "edge"
+        enter = f"echo $$ > {self._groups[name]}/cgroup.procs; " if self._groups else ""
+        home = self.work / name
+        with (self.work / f"{name}.log").open("ab") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE if is_read else log, "stderr": log}
+            line = ("sh", "-ec", enter + 'exec "$@"', "-", "taskset", "-c", core, *command)
+            process = self.network.spawn(host, *line, env=make_environment(home), cwd=home, **streams)
+        self._processes[name].append(process)
+        return process
+
+    def signal(self, name: str, number: int) -> list[psutil.Process]:
+        """Send a signal to all processes of a machine, and return them."""
+        parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
+        processes = parents + [child for parent in parents for child in parent.children(recursive=True)]
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+        return processes
+
+    def stop(self, *names: str) -> None:
+        for name in names:
+            self.signal(name, signal.SIGKILL)
+            for process in self._processes.pop(name, ()):
+                process.wait()
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Freeze all processes, so that another system has the machines during the block."""
+        frozen = [process for name in SPEEDS for process in self.signal(name, signal.SIGSTOP)]
+        before = self._processes
+        self._processes = defaultdict(list)
+        try:
+            yield
+        finally:
+            self.stop(*SPEEDS)
+            self._processes = before
+            for process in frozen:
+                with suppress(psutil.NoSuchProcess):
+                    process.resume()
+
+    def wait_until(self, is_ready: Callable[[], object], what: str) -> None:
+        until_s = time.monotonic() + START_S
+        while not is_ready():
+            if time.monotonic() > until_s:
+                sys.exit(f"error: waited {START_S:g} s for {what}; the logs are in {self.work}")
+            time.sleep(0.2)

@@ -1,0 +1,139 @@
+"""Plays a situation: sends each request at its time without waiting for answers, changes the link, and causes the faults."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import time
+import timeit
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import aiohttp
+import msgspec
+import numpy as np
+import psutil
+
+from benchmarks.busy_site.machines import Machines
+from benchmarks.busy_site.rival import Answer
+from benchmarks.busy_site.situations import DEADLINE_S, STEP_S, Arrival, Situation
+from benchmarks.busy_site.systems import System, make_url
+from drlctl.runtime.host.steal import StealMeter
+
+BUFFER_BYTES = 300_000
+Change = tuple[float, Callable[[], object]]
+
+
+class Reply(msgspec.Struct):
+    """The end of a request.  Its latency counts from the planned arrival."""
+
+    at_s: float
+    latency_s: float
+    is_in_time: bool
+    is_same: bool
+    """Whether it has the untouched model's answer."""
+    details: Any
+
+
+class Played(msgspec.Struct):
+    """The replies of one run, and the kernel's counts."""
+
+    replies: list[Reply]
+    up_bytes: int
+    down_bytes: int
+    steal: float
+    probe_s: float
+    """Mean processor time of a fixed computation on the first server's core.  It shows if a shared host was slower in this run."""
+
+
+def is_same(answer: Answer, expected: Answer) -> bool:
+    """Whether the classes are equal, and all boxes are within a pixel."""
+    found, wanted = (sorted([one["number"], *one["corners"]] for one in each.get("objects", ())) for each in (answer, expected))
+    if answer.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
+        return False
+    return np.allclose(found, wanted, rtol=0, atol=1)
+
+
+def play(machines: Machines, system: System, situation: Situation, arrivals: Sequence[Arrival], rates_mbit: Sequence[float]) -> Played:
+    """Deploy the system, let it meet the link with four requests for each device, and measure."""
+    network = machines.network
+    network.set_link(1000, 0.001)
+    system.deploy(situation)
+    network.set_link(rates_mbit[0], situation.round_trip_s)
+    network.set_rate(rates_mbit[0], BUFFER_BYTES)
+    down_mbit = max(20, situation.uplink_mbit or 0)
+    network.shell("modem", f"tc qdisc replace dev near root tbf rate {down_mbit}mbit burst {down_mbit * 80:.0f} limit {BUFFER_BYTES}")
+    answers = json.loads((machines.work / f"{situation.model}.json").read_text())
+    first = [Arrival(0.6 * index, device, arrivals[0].picture) for index in range(4) for device in range(situation.num_devices)]
+    asyncio.run(send_all(system, situation, first, [], answers))
+
+    probes_s: list[float] = []
+    changes = list(plan_changes(machines, system, situation, rates_mbit))
+    changes += [(at_s, lambda: probes_s.append(probe_core(machines.cores))) for at_s in range(int(arrivals[-1].at_s) + 1)]
+    meter = StealMeter()
+    before = psutil.net_io_counters(pernic=True)["far"]
+    replies = asyncio.run(send_all(system, situation, arrivals, changes, answers))
+    after = psutil.net_io_counters(pernic=True)["far"]
+    network.shell("modem", "tc qdisc del dev near root")
+    return Played(
+        replies,
+        after.bytes_sent - before.bytes_sent,
+        after.bytes_recv - before.bytes_recv,
+        meter.fraction() or 0.0,
+        float(np.mean(probes_s)),
+    )
+
+
+def probe_core(cores: Sequence[int]) -> float:
+    """The seconds of a matrix product on the last core."""
+    matrix = np.ones((256, 256), np.float32)
+    os.sched_setaffinity(0, cores[-1:])
+    took_s = min(timeit.repeat(lambda: matrix @ matrix, timer=time.thread_time, number=1, repeat=2))
+    os.sched_setaffinity(0, cores[:1])
+    return took_s
+
+
+def plan_changes(machines: Machines, system: System, situation: Situation, rates_mbit: Sequence[float]) -> Iterator[Change]:
+    for step in (np.flatnonzero(np.diff(rates_mbit)) + 1).tolist():  # each change lets one more packet pass
+        yield step * STEP_S, partial(machines.network.set_rate, rates_mbit[step], BUFFER_BYTES)
+    for fault in situation.faults:
+        if fault.kind == "frozen":
+            yield fault.start_s, partial(machines.signal, "first", signal.SIGSTOP)
+            yield fault.end_s, partial(machines.signal, "first", signal.SIGCONT)
+        elif fault.kind == "killed":
+            yield fault.start_s, partial(machines.signal, "first", signal.SIGKILL)
+            yield fault.end_s, partial(system.start_server, "first", situation)
+        for _ in range(fault.num_neighbours):
+            yield fault.start_s, partial(machines.start, "first", "timeout", fault.end_s - fault.start_s, "sh", "-c", "while :; do :; done")
+
+
+async def send_all(
+    system: System, situation: Situation, arrivals: Sequence[Arrival], changes: Sequence[Change], answers: dict[str, Answer]
+) -> list[Reply]:
+    clock = asyncio.get_running_loop().time
+    zero_s = clock() + 0.05
+
+    async def change(at_s: float, act: Callable[[], object]) -> None:
+        await asyncio.sleep(zero_s + at_s - clock())
+        await asyncio.to_thread(act)
+
+    async def send(arrival: Arrival) -> Reply:
+        await asyncio.sleep(zero_s + arrival.at_s - clock())
+        url = make_url(system.ports[situation.devices[arrival.device]], situation.model)
+        try:
+            async with session.post(url, data=arrival.picture.read_bytes()) as response:
+                answer = await response.json()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            answer = {"error": type(error).__name__}
+        latency_s = clock() - zero_s - arrival.at_s
+        is_in_time = "objects" in answer and latency_s <= DEADLINE_S
+        expected = answers[f"{situation.pictures}/{arrival.picture.name}"]
+        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), answer.get("parameters") or answer.get("error"))
+
+    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
+    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(1.3 * DEADLINE_S)) as session:
+        replies, _ = await asyncio.gather(asyncio.gather(*map(send, arrivals)), asyncio.gather(*(change(*one) for one in changes)))
+    return replies

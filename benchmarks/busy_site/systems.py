@@ -1,0 +1,196 @@
+"""The systems that are compared.  Each takes pictures over HTTP on every device, and encrypts what crosses the link."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import urllib.request
+from functools import partial
+from pathlib import Path
+
+from benchmarks.busy_site.machines import Machines
+from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation
+
+PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
+"""Machine -> the first of its ten ports, which takes HTTP."""
+RIVAL_PORTS = {name: port + 100 for name, port in PORTS.items()}
+QUEUES = {"first": 9, "second": 4}
+"""Requests that a plain server finishes within the deadline.  A device finishes two."""
+USUAL_ROOM = 4
+HAPROXY = """global
+  nbthread 1
+  maxconn 200
+  tune.bufsize 262144
+listen infer
+  mode http
+  bind 127.0.0.1:{port}
+  balance first
+  http-reuse always
+  option abortonclose
+  option http-buffer-request
+  option httpchk GET /ready
+  option redispatch 1
+  default-server pool-purge-delay 1h
+  retries 1
+  retry-on all-retryable-errors
+  timeout client 30s
+  timeout connect {server_ms}ms
+  timeout server {server_ms}ms
+  timeout queue {queue_ms}ms
+"""
+
+
+def make_url(port: int, model: str, origin: str = "http://127.0.0.1") -> str:
+    return f"{origin}:{port}/v2/models/{model}/infer?deadline_s={DEADLINE_S}"
+
+
+def wait_for_answer(machines: Machines, url: str, expected: bytes = b"") -> None:
+    """Send a picture until the answer has this text."""
+
+    def is_answered() -> bool:
+        try:
+            with urllib.request.urlopen(url, (machines.work / "small" / "0.jpg").read_bytes(), timeout=10) as reply:
+                return expected in reply.read()
+        except OSError:
+            return False
+
+    machines.wait_until(is_answered, url)
+
+
+class RivalSystem:
+    """Plain servers, with HAProxy or the script of rival.py on each device."""
+
+    def __init__(self, name: str, machines: Machines) -> None:
+        self._name = name
+        self._machines = machines
+        self.ports = RIVAL_PORTS
+        self._host = machines.network.place("edge")
+
+    def deploy(self, situation: Situation) -> None:
+        machines = self._machines
+        machines.set_quotas(in_force=False)
+        for server in situation.servers:
+            self.start_server(server, situation)
+        for device in situation.devices:
+            if self._name.startswith("haproxy"):
+                self._start(device, situation, RIVAL_PORTS[device] + 2, 2)
+                wait_for_answer(machines, make_url(RIVAL_PORTS[device] + 2, situation.model))
+                machines.start(device, "haproxy", "-db", "-f", self._configure_haproxy(device, situation))
+            else:
+                options = [
+                    f"--server={make_url(RIVAL_PORTS[name] + 1, situation.model, f'https://{self._host}')}" for name in situation.servers
+                ]
+                self._start(device, situation, RIVAL_PORTS[device], 2, *options, *["--shrink"] * (self._name == "script-shrink"))
+        for server in situation.servers:
+            wait_for_answer(machines, make_url(RIVAL_PORTS[server], situation.model, f"http://{self._host}"))
+        for device in situation.devices:
+            wait_for_answer(machines, make_url(RIVAL_PORTS[device], situation.model), b'"first"')
+        machines.set_quotas(in_force=True)
+
+    def start_server(self, name: str, situation: Situation) -> None:
+        self._start(name, situation, RIVAL_PORTS[name], QUEUES[name])
+
+    def _start(self, name: str, situation: Situation, *arguments: object) -> None:
+        work = self._machines.work
+        file = f"{situation.model}-int8.onnx" if self._name == "script-int8" else f"{situation.model}.onnx"
+        self._machines.start(name, sys.executable, Path(__file__).with_name("rival.py"), name, work / file, work / "tls.pem", *arguments)
+
+    def _configure_haproxy(self, device: str, situation: Situation) -> Path:
+        """The device takes what the servers have no room for.  Tuned for a steady site, HAProxy never gives up on a server."""
+        work = self._machines.work
+        is_tuned = self._name == "haproxy-tuned"
+        room = situation.room if is_tuned else USUAL_ROOM
+        is_patient = is_tuned and situation.uplink_mbit is not None and all(fault.kind == "shared" for fault in situation.faults)
+        server_ms, queue_ms, own_room = (2000, 200, 1) if is_patient else (550, 450, 1)
+        lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=queue_ms)]
+        for name in situation.servers:
+            check = "" if is_patient else f"check port {RIVAL_PORTS[name]} inter 500ms fastinter 250ms fall 2 rise 1"
+            limit = round(room * SPEEDS[name])
+            lines.append(f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit} {check}")
+        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {own_room}\n")
+        path = work / f"{device}.cfg"
+        path.write_text("\n".join(lines))
+        return path
+
+
+class DrlctlSystem:
+    """A site of `drlctl init` and `join`.  It has no settings, except that `drlctl-lossy` allows changed answers."""
+
+    def __init__(self, name: str, machines: Machines) -> None:
+        self._name = name
+        self._machines = machines
+        self.ports = PORTS
+        self._folder = machines.work / "first" / ".local/share/drlctl/site"
+        self._model = ""
+        self._joined: list[str] = []
+
+    def deploy(self, situation: Situation) -> None:
+        """Machines join and leave as the situation needs.  Another model gets a new site."""
+        machines = self._machines
+        machines.set_quotas(in_force=True)  # nodes measure their speed when they start
+        if situation.model != self._model:
+            self._init(situation.model)
+        wanted = [*situation.servers[1:], *situation.devices]
+        for name in set(self._joined) - set(wanted):
+            machines.stop(name)
+            self.run("remove", name)
+        for name in set(wanted) - set(self._joined):
+            tier = "edge" if name in situation.servers else "device"
+            token = self.run("token", "new", tier).split("drlctl join ")[1].split()[0]
+            shutil.rmtree(machines.work / name / "node", ignore_errors=True)
+            addresses = ("--listen", f"tcp://0.0.0.0:{PORTS[name] + 1}", "--http", f"127.0.0.1:{PORTS[name]}")
+            machines.start(name, sys.executable, "-m", "drlctl", "join", token, "--name", name, "--folder", "node", *addresses)
+        self._joined = wanted
+        for name in situation.devices:
+            wait_for_answer(machines, make_url(PORTS[name], situation.model), b'"edge"' if machines.has_quotas else b"")
+        for name in situation.servers[1:]:
+            machines.wait_until(partial(self._is_serving, name), name)
+
+    def _is_serving(self, name: str) -> bool:
+        ask = f"import urllib.request; urllib.request.urlopen('http://127.0.0.1:{PORTS[name]}/readyz')"
+        return not self._machines.start("first", sys.executable, "-c", ask).wait()
+
+    def _init(self, model: str) -> None:
+        self._machines.stop(*SPEEDS)
+        shutil.rmtree(self._folder, ignore_errors=True)
+        options = ["--name", "first", "--address", self._machines.network.place("edge")]
+        if self._name == "drlctl-lossy":
+            options += ["--set", "workload.max_changed_answers=1"]
+        process = self._machines.start("first", sys.executable, "-m", "drlctl", "init", model, *options, is_read=True)
+        if not any(b"drlctl status" in line for line in process.stdout or ()):
+            sys.exit(f"error: the site did not start; see {self._machines.work}/first.log")
+        self._model = model
+        self._joined = []
+
+    def start_server(self, name: str, situation: Situation) -> None:
+        self._machines.start(name, sys.executable, "-m", "drlctl", "init")
+
+    def run(self, *arguments: object) -> str:
+        """Run a command on the first server, and return what it prints."""
+        process = self._machines.start("first", sys.executable, "-m", "drlctl", *arguments, is_read=True)
+        printed = process.communicate()[0].decode()
+        if process.returncode:
+            sys.exit(f"error: drlctl {arguments[0]} has failed; see {self._machines.work}/first.log")
+        return printed
+
+    def forget_requests(self) -> None:
+        shutil.rmtree(self._folder / "measured", ignore_errors=True)
+
+    def predict(self) -> float:
+        """The percent of the recorded requests that `drlctl evaluate --site` expects in time."""
+        summary = json.loads(self.run("evaluate", "--site", "--simulated", "--policy", "learned", "--episodes", 30, "--json"))
+        return 100 * (1 - float(summary["policies"]["learned"]["miss_fraction"]))
+
+    def train(self) -> None:
+        """Train for the requests so far, and release the policy if the command offers it."""
+        printed = self.run("train", "--site", "--overwrite")
+        print(printed, file=sys.stderr)
+        if "next: drlctl release" in printed:
+            self.run("release", "--bundle", "runs/train/bundle", "--no-trial")
+
+
+System = RivalSystem | DrlctlSystem
+RIVALS = ("haproxy", "haproxy-tuned", "script")
+LOSSY = ("script-int8", "script-shrink", "drlctl-lossy")
+SYSTEMS = (*RIVALS, "drlctl", "drlctl-trained", *LOSSY)

@@ -1,0 +1,54 @@
+"""The comparison that decides whether `train --site` offers its policy: it must not lose to the one that the site uses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.learned.bundle import load_bundle, save_bundle
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import find_factory, find_rule
+from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
+from drlctl.console.output import note
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.workflows.training.measured_site import MeasuredSite
+
+FIRST_SEED = 950_000
+"""No episode from here on has helped to tune or to choose the policy."""
+NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
+"""In the compiled and in the event-driven simulator."""
+
+
+def may_offer(site: MeasuredSite, path: Path) -> bool:
+    """Whether the bundle in this folder is not clearly dearer, both in the recorded world and in variations of it.  Prints the costs.
+
+    If it is dearer but decides tau, it takes over the released network for requests, and is offered for its tau.  Raises OSError.
+    """
+    scenario, profile = site.pair
+    trained = load_bundle(path)
+    released = site.fit_bundle(site.policy.bundle)
+    in_use: Rule | BundlePolicy = BundlePolicy(released)
+    if chooser := site.policy.chooser:
+        rule = find_factory(chooser)(build_cost_model(profile, scenario), released.manifest.cost_model) if find_rule(chooser) else None
+        if not isinstance(rule, Rule):
+            note(f"the site runs {chooser}; only `drlctl evaluate --site` and the trial of a release can compare with that")
+            return True
+        in_use = rule
+    policies = BundlePolicy(site.fit_bundle(trained)), in_use
+    decisions = tuple(dict.fromkeys(decision for policy in policies for decision in policy.decisions))
+    num_episodes = scenario.episodes_like(NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
+    recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
+    is_dearer = False
+    for name, world in {"in the recorded world": recorded, "with other links and loads": recorded.varied()}.items():
+        new, old = map(world.costs_of, policies)
+        note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
+        is_dearer |= is_clearly_less(old, new)
+    if is_dearer and trained.manifest.tau_network is not None and not chooser:
+        note("the bundle keeps the released network for requests, which is cheaper, and has the new one for tau")
+        merged = site.policy.bundle.take_tau_network(trained)
+        save_bundle(replace(merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)), path)
+        return True
+    return not is_dearer
