@@ -173,7 +173,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 )
             if self.topology.has_named_nodes or self.topology.cloud_uplink or self.topology.routing not in (None, "home"):
                 raise ValueError(
-                    "a scenario with [job] has the usual machines, and devices keep their edges; remove topology.devices, edges,"
+                    "a scenario with [job] has the usual machines and no choice of routes; remove topology.devices, edges,"
                     " cloud_uplink and routing"
                 )
 

@@ -40,6 +40,7 @@ training = { timesteps = 96, num_envs = 4 }
 evaluation.num_requests = 6
 """
 RUN_ELSEWHERE = {
+    "busy_site": "benchmarks/test_busy_site.py",
     "many_devices": "drlctl/controller/test_many_devices.py",
     "onnx_operators": "conformance/test_onnx_operators.py",
     "replay": "benchmarks/test_replay.py",

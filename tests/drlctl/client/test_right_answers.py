@@ -73,6 +73,8 @@ def test_boxes_have_names_and_the_coordinates_of_the_picture(tmp_path: Path, run
             answer = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30)
             assert [(one.name, one.corners) for one in answer.objects] == [("tomato", pytest.approx((10, 100, 130, 260), abs=1))]
             assert answer.notes == ()
+            whole = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30, tensors=True)
+            assert (answer.tensors, list(whole.tensors), whole.objects) == ({}, ["y"], answer.objects)
             assert [one.corners for one in client.infer(tensor, decision=decision, deadline_s=30).objects] == [(4, 8, 12, 24)]
         for data, bgr in ((frame, False), (np.asarray(frame), False), (np.asarray(frame)[..., ::-1], True)):
             (found,) = client.infer(data, bgr=bgr, decision=decisions[0], deadline_s=30).objects
@@ -89,7 +91,7 @@ def test_the_background_is_no_object_and_probabilities_stay(tmp_path: Path, run_
     write(tmp_path, f"{signature} {{ {body} }}", w=np.zeros((3, 1), np.float32), **weights)
     Image.new("RGB", (200, 100)).save(tmp_path / "wide.png")
     with served(run_here, tmp_path, "--unlabelled", paint(tmp_path, red="red")) as (client, decisions, _):
-        answer = client.infer(tmp_path / "wide.png", decision=decisions[0], deadline_s=30)
+        answer = client.infer(tmp_path / "wide.png", decision=decisions[0], deadline_s=30, tensors=True)
     assert [(one.number, one.corners) for one in answer.objects] == [(1, (50, 50, 100, 100))]
     np.testing.assert_allclose(answer.tensors["scores"], [[[0.9, 0.1], [0.2, 0.8]]], rtol=1e-5)
 

@@ -57,6 +57,14 @@ def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(factor
     assert run([lambda *arguments: [model(*arguments) for model in models]])[0].result == result
 
 
+@pytest.mark.parametrize(("factor", "result"), [(1.0, "accepted"), (1.5, "rolled_back")])
+def test_a_trial_with_one_request_a_second_ends_in_minutes(factor: float, result: str) -> None:
+    for seed in range(5):
+        verdict, at_s = run([Honest(1.0, factor)], seed)
+        assert verdict.result == result
+        assert at_s < 420
+
+
 def test_the_quantiles() -> None:
     assert stats.t.ppf(0.999, NUM_PAIRS - 1) == pytest.approx(T_999, abs=1e-3)
 

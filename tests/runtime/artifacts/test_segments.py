@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import load_manifest, segment_key
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel
 from drlctl.runtime.inference.engine import Engine
@@ -22,3 +22,8 @@ def test_the_listed_files_are_enough_for_all_segments(digits_model: Path, tier: 
     engine = Engine(StoredModel(manifest, store))
     engine.preload(tier)
     assert engine.providers().keys() == manifest.variants.keys()
+
+
+def test_a_node_fetches_the_whole_graph_which_is_faster_than_its_stages(digits_model: Path) -> None:
+    manifest = load_manifest(digits_model)
+    assert manifest.variants["fp32"].segments[segment_key(*manifest.largest_segment("edge"))] in list_files(manifest, "edge")

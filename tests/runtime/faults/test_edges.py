@@ -8,7 +8,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Offer, StartEpisode
+from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer, Result, StartEpisode
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source, Tick
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
@@ -290,3 +290,22 @@ def test_an_episode_starts_although_the_home_edge_has_just_gone() -> None:
     network.processes[DEVICE].receive("down", b"evaluation", StartEpisode(seed=7, starts_in_s=0.1))
     network.wait(4)
     assert answers == [EpisodeStarted(seed=7)]
+
+
+@pytest.mark.parametrize("status", ["overload", "internal"])
+def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> None:
+    class OneFails(Edges):
+        def send(self, sender: Process, send: Send) -> None:
+            if sender.name == EDGE and isinstance(result := send.message, Result):
+                failure = Failure(request_id=result.request_id, client=result.client, attempt=result.attempt, status=status, message="")
+                send = Send(target=send.target, peer=send.peer, message=failure)
+            super().send(sender, send)
+
+    network = OneFails(0, routing="round-robin")
+    network.processes[DEVICE].machine.decider.fallback = FixedFallback(lambda _: decision((0, 3)))
+    for request_id in range(30):
+        network.submit(request_id, None, 2.0)
+        network.wait(0.5)
+    assert network.statuses() == {"ok": 30}
+    outcomes = [outcome for answers in network.outcomes.values() for _, outcome in answers]
+    assert {one.decision.cuts for one in outcomes if one.first_decision and one.first_decision.cuts[1] == 3} == {(0, 3)}

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.controller.recorder import Recorder
+from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.workload import mean_rate_per_s
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
@@ -19,12 +21,13 @@ from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.site.folder import measured_dir
 from drlctl.site.members import changing_members
 from drlctl.workflows.training.measured_site import measured_site, read_timelines
+from drlctl.workflows.training.site_offer import may_offer
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
 from tests.drlctl.workflows.profiles.test_recorded_world import requests_at
 
 
-def test_the_world_has_the_description_and_the_busy_members(digits_model: Path, tmp_path: Path) -> None:
+def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
     prepare_site(tmp_path)
     publish(tmp_path, [digits_model], settings=["objective.error=7", "techniques.early_exit=true"])
     with pytest.raises(InvalidInput, match="no device can be measured"):
@@ -48,6 +51,14 @@ def test_the_world_has_the_description_and_the_busy_members(digits_model: Path, 
     assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
     assert "other models and devices use 10% of an edge" in found.notices[-1], "0.4 of 4 cores"
     assert mean_rate_per_s(scenario.background) > 0
+
+    released = found.policy.bundle
+    catalogue = released.manifest.cost_model
+    first_exits = catalogue.restrict([decision for decision in catalogue.decisions if decision.exit == 0])
+    inaccurate = replace(released.manifest, cost_model=first_exits, catalogue_digest=decisions_digest(first_exits.decisions))
+    for manifest_of_bundle, is_offered in ((released.manifest, True), (inaccurate, False)):
+        save_bundle(replace(released, manifest=manifest_of_bundle), tmp_path / "trained")
+        assert may_offer(found, tmp_path / "trained") == is_offered
 
 
 @pytest.mark.slow

@@ -71,6 +71,18 @@ def test_a_paced_segment_is_never_quick(worker: ComputeWorker, digits_model: Pat
     assert not worker.is_quick(job(digits_model, slowdown=1.5))
 
 
+def test_an_emulated_tier_loses_no_time_between_waiting_jobs(
+    worker: ComputeWorker, digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drlctl.runtime.node.workers.compute_worker.HANDOVER_S", WAIT_S)
+    paced = job(digits_model, slowdown=50)
+    for has_waited in (False, True):
+        worker.compute(paced)
+        handed_at_s = time.perf_counter()
+        done = worker.compute(msgspec.structs.replace(paced, has_waited=has_waited))
+        assert (done.started_at_s < handed_at_s) == has_waited
+
+
 def test_tensors_as_they_are_cost_no_codec_time(worker: ComputeWorker, digits_model: Path) -> None:
     """Only a codec's own time counts as codec time, so that emulation does not multiply the host's overhead."""
     assert worker.compute(job(digits_model, slowdown=20.0)).codec_s == 0.0

@@ -40,6 +40,19 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
         assert meter.speeds(later_s, may_repeat=True) == {}
 
 
+def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_model: Path) -> None:
+    engine = Engine(digits_model)
+    done = threading.Semaphore(0)
+    with closing(SpeedMeter({"digits": engine}, done.release)) as meter:
+        meter.measure_all()
+        for _ in range(2):
+            meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
+        later_s = time.perf_counter() + 1
+        assert round(meter.speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
+        assert done.acquire(timeout=60)
+        assert meter.speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
+
+
 def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Engine(digits_model)
     done = threading.Semaphore(0)

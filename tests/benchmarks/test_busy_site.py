@@ -1,0 +1,39 @@
+"""The short form of the busy site, and its upper bound.  No time is judged."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.busy_site.situations import Arrival, Fault, Situation, compute_bound
+from benchmarks.network import why_impossible
+from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
+
+
+@pytest.mark.parametrize(("faults", "mbit", "num_done"), [((), 100, 12.5), ((Fault("frozen", 0, 0.5),), 100, 7.5), ((), 0.008, 3.5)])
+def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: float, tmp_path: Path) -> None:
+    """Of 20 requests at once, the server does 10 by the deadline, and the device 2.5.  The slow link carries one."""
+    (tmp_path / "picture").write_bytes(bytes(1000))
+    arrivals = [Arrival(0.0, 0, tmp_path / "picture")] * 20
+    assert 20 * compute_bound(Situation(1, 20, faults=faults), arrivals, [mbit], 0.1) == pytest.approx(num_done, abs=0.06)
+
+
+@pytest.mark.slow
+@pytest.mark.live
+def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path) -> None:
+    pytest.importorskip("aiohttp")
+    if reason := why_impossible() if shutil.which("haproxy") else "needs haproxy":
+        pytest.skip(reason)
+    model = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
+    photos = paint(tmp_path, red="red", green="green", blue="blue")
+    options = "--short --seeds 1 --situations two-servers --systems haproxy-tuned script drlctl"
+    command = [sys.executable, "-m", "benchmarks.busy_site", tmp_path, model, photos, *options.split()]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert "| situation | haproxy-tuned | script | drlctl | bound |" in done.stdout, done.stderr
+    for run in (tmp_path / "runs").iterdir():
+        assert {reply["is_same"] for reply in json.loads(run.read_text())["played"]["replies"] if reply["is_in_time"]} == {True}, run

@@ -1,0 +1,61 @@
+"""Tests of the probability of a miss, and of the decisions that the predictor masks."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.envs.make import resolve
+from drlctl.envs.observation_batch import RawState
+from drlctl.envs.scenario import load_scenario
+from drlctl.envs.simulation.compiled.simulator import VectorSim
+from drlctl.runtime.messages import Decision
+from tests.envs.cost.test_predictor import MODEL, PREDICTOR, predicted
+from tests.envs.profiles import make_observation
+
+END = MODEL.exit_ends[2]
+
+
+@pytest.mark.parametrize(("factor", "miss"), [(0.5, 1.0), (1.0, 0.5), (1.04, 1 / (1 + math.e)), (2.0, 0.0)])
+def test_on_an_idle_device_by_hand(factor: float, miss: float) -> None:
+    latency_s = predicted(END, END, make_observation())["latency_s"]
+    assert predicted(END, END, make_observation(deadline_s=factor * latency_s))["miss"] == pytest.approx(miss, abs=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["congested", "grocery"])
+def test_the_expected_misses_are_near_the_simulated_ones(name: str) -> None:
+    """Hedging would save some of the requests whose decisions are late."""
+    sim = VectorSim(*resolve(load_scenario(name, settings=["topology.hedge=false"]), None), 64)
+    rule = Greedy(sim.cost_model)
+    envs = np.arange(sim.num_envs)
+    raw = sim.reset(envs)
+    expected = num_missed = 0
+    for _ in range(sim.num_requests):
+        chosen = rule.choose(raw)
+        expected += rule.predictor.predict(raw).miss[envs, chosen].sum()
+        step = sim.step(chosen)
+        num_missed += np.sum(~step.ended.answered)
+        raw = step.raw
+    assert num_missed > 50
+    assert 0.4 < expected / num_missed < 2.5
+
+
+def is_sensible(cuts: tuple[int, int], **state: float) -> bool:
+    raw = RawState.from_observation(make_observation(**state))
+    return bool(
+        PREDICTOR.find_sensible(raw, PREDICTOR.run(raw))[MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)), 0]
+    )
+
+
+def test_a_cut_that_only_adds_time_and_bytes_is_masked() -> None:
+    assert is_sensible((0, END), deadline_s=10.0)
+    assert not is_sensible((1, END), deadline_s=10.0)
+
+
+def test_a_late_decision_is_masked_unless_all_are_late() -> None:
+    assert not is_sensible((END, END), device__backlog_s=10.0)
+    assert is_sensible((END, END), deadline_s=1e-4)

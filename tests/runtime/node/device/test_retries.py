@@ -1,0 +1,88 @@
+"""Tests of requests that a server refuses or fails, and of what a device knows of those on their way."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Observation, Pong, Result, Span, Status
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.protocol.events import Instruction
+from tests.runtime.node.device.test_hedging import ON_DEVICE, TO_EDGE, outcome_in
+from tests.runtime.protocol_helpers import LOGITS, computed, make_device, received, runs, sent, submit
+
+
+def offload(observation: Observation) -> Decision:
+    return TO_EDGE if observation.nodes[1].reachable else ON_DEVICE
+
+
+def answer(device: DeviceMachine, request_id: int, status: Status | None, at_s: float) -> list[Instruction]:
+    """The edge's answer.  None: logits that are not finite."""
+    if status not in ("ok", None):
+        return device.handle(received(Failure(request_id=request_id, status=status, message=""), at_s=at_s, source="up"))
+    result = Result(request_id=request_id, exit=1, spans=(Span(),))
+    return device.handle(received(result, [LOGITS if status else LOGITS * math.nan], at_s=at_s, source="up"))
+
+
+@pytest.mark.parametrize("status", ["overload", "deadline", "internal", None])
+def test_the_device_computes_what_the_edge_does_not_answer(status: Status | None) -> None:
+    device = make_device(fallback=offload)
+    device.handle(submit(1, 1.0))
+    (run,) = runs(answer(device, 1, status, 1.01))
+    outcome = outcome_in(device.handle(computed(run.request_id, 1.01, 1.05, [LOGITS])))
+    assert (outcome.status, outcome.first_decision, outcome.decision) == ("ok", TO_EDGE, ON_DEVICE)
+    assert outcome.breakdown.total_s() == pytest.approx(0.05)
+    assert device.node.pipeline.usage.of("").num_requests == 0
+
+
+@pytest.mark.parametrize(("given", "status", "at_s"), [(TO_EDGE, "overload", 1.01), (None, "bad_input", 1.01), (None, "overload", 1.19)])
+def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(given: Decision | None, status: Status, at_s: float) -> None:
+    device = make_device(fallback=offload)
+    device.handle(submit(1, 1.0, given, deadline_s=0.2))
+    assert outcome_in(answer(device, 1, status, at_s)).status == status
+
+
+@pytest.mark.parametrize(
+    ("status", "own_factor", "is_avoided"), [("internal", 1, True), (None, 1, True), ("overload", 1, False), (None, math.nan, False)]
+)
+def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(status: Status | None, own_factor: float, is_avoided: bool) -> None:
+    """A busy edge is not faulty, nor is one whose invalid answers the device gets too."""
+    device = make_device(fallback=offload)
+    for request_id in range(3):
+        at_s = 1 + 0.05 * request_id
+        device.handle(submit(request_id, at_s))
+        (run,) = runs(answer(device, request_id, status, at_s))
+        device.handle(computed(run.request_id, at_s, at_s + 0.03, [LOGITS * own_factor]))
+    assert bool(runs(device.handle(submit(3, 1.15)))) == is_avoided
+    for request_id in (4, 5):
+        assert sent(device.handle(submit(request_id, 1.25)), "up")
+        assert outcome_in(answer(device, request_id, "ok", 1.25)).status == "ok"
+
+
+def make_watched_device() -> tuple[DeviceMachine, list[Observation]]:
+    seen: list[Observation] = []
+    device = make_device(fallback=lambda observation: seen.append(observation) or TO_EDGE)
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.25, pace=1.0),)), at_s=0.9, source="up"))
+    return device, seen
+
+
+def test_a_request_on_its_way_counts_in_the_backlog_until_the_edge_reports_it() -> None:
+    device, seen = make_watched_device()
+    device.handle(submit(1, 1.0))
+    device.handle(submit(2, 1.0))
+    device.handle(received(Ack(request_id=1, queue=(0.1, 1)), at_s=1.01, source="up"))
+    device.handle(submit(3, 1.01))
+    assert [each.nodes[1].backlog_s for each in seen] == pytest.approx([0.25, 0.25 + 0.031, 0.1 + 0.031])
+
+
+def test_a_large_answer_measures_the_way_down() -> None:
+    """It comes 0.3 s after the acknowledgement, of which the edge has used 0.1 s."""
+    device, seen = make_watched_device()
+    device.handle(submit(1, 1.0))
+    device.handle(received(Ack(request_id=1, queue=(0.0, 0)), at_s=1.01, source="up"))
+    result = received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.1),)), [LOGITS], at_s=1.31, source="up")
+    device.handle(replace(result, num_bytes=2_000_000))
+    device.handle(submit(2, 1.4))
+    assert [each.links[0].expect_answer_s(1_000_000) for each in seen] == pytest.approx([0.0, 0.1])
