@@ -25,7 +25,7 @@ from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.protocol.peers.edge_choice import UNTRUSTED
+from drlctl.runtime.protocol.peers.edge_choice import SILENT, UNTRUSTED
 from drlctl.runtime.topology import TierConfig, Topology, without_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -150,7 +150,7 @@ def test_a_device_finds_the_edges_that_it_trusts(site: Site, digits_model: Path)
     wait_for(device, hall, "in use")
     wait_for(device, yard, UNTRUSTED)
     site.allow("device", "yard", "edge")
-    wait_for(device, yard, "ready")
-    hall.stop()
     wait_for(device, yard, "in use")
+    hall.stop()
+    wait_for(device, hall, SILENT)
     assert device.infer(MODEL, load_examples(digits_model, "test").images[0], DEADLINE_S, ON_EDGE).status == "ok"

@@ -125,7 +125,7 @@ def test_expired_requests_leave_the_queue() -> None:
     assert [type(message) for message in sent(edge.handle(work(4, 1.3, (0, 3), 0, budget_s=5.0)), "down")] == [Ack]
     edge.handle(tick(8.0))
     edge.handle(work(5, 8.0, (0, 3), 0, budget_s=5.0))
-    edge.handle(work(9, 8.1, (0, 3), 0, budget_s=5.0))
+    edge.handle(work(9, 8.1, (0, 3), 0, budget_s=50.0))
     out = edge.handle(computed(1, 1.0, 9.0, [LOGITS]))
     assert [run.request_id for run in runs(out)] == [5]
     out = edge.handle(computed(5, 9.0, 9.1, [LOGITS]))

@@ -34,7 +34,7 @@ LOCAL = load_scenario("local")
 
 def record_on_edge(compute_s: float = 0.062, **seen: object) -> Recorded:
     """A request on a site without a cloud.  Its link has an overhead of 3 ms, and its device one of 5 ms."""
-    transfer_s = (10_000 + REFERENCE.result_bytes) / 2e5 + 2 * 0.04 + 0.003
+    transfer_s = 10_000 / 2e5 + make_observation().answer_bytes / 2.5e6 + 2 * 0.04 + 0.003
     parts = Breakdown(decision_s=0.005, compute_s=(0.0, compute_s, 0.0), transfer_s=(transfer_s, 0.0))
     decision = REFERENCE.on_each_tier("fp32")[1]
     outcome = Outcome(

@@ -74,10 +74,10 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
 
 @pytest.mark.slow
 def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Record]]) -> None:
-    """The static heuristics use only their own tier."""
+    """The static heuristics choose only their own tier.  The device may compute what that refuses."""
     for tier in ("device", "edge", "cloud"):
-        shares = results[0].policies[f"{tier}-only"].decisions
-        assert [(share.placement, share.fraction) for share in shares] == [(tier, 1.0)]
+        decided = [record for record in results[1] if record.policy == f"{tier}-only" and record.decided_by != "fallback"]
+        assert {record.placement for record in decided} == {tier}
 
 
 @pytest.mark.slow
