@@ -2,7 +2,7 @@
 
 A request is late or refused if its latency, with the reserve of admission control, exceeds the deadline.  The error of the predicted
 latency has a logistic distribution.  Its scale grows with the latency, and most with the time on the uplink.
-The constants were fitted to the misses of two rules in 30 simulated worlds.  tests/envs/cost/test_risk.py compares the two.
+The constants were fitted to the misses of two rules in 30 simulated worlds.  The expected number of misses can be off by a factor of 2.
 """
 
 from __future__ import annotations
