@@ -74,6 +74,6 @@ def _link(value: dict[str, float], link: str) -> LinkView:
         outstanding_bytes=value[f"{link}_outstanding_bytes"],
         age_s=value[f"{link}_age_s"],
         overdue_s=value.get(f"{link}_overdue_s", 0.0),
-        answer_bytes=1.0,
+        answer_bytes=float(value[f"{link}_answer_s"] > 0),
         answer_s=value[f"{link}_answer_s"],
     )

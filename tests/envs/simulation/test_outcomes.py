@@ -109,7 +109,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
             RawState.from_observation(observation), 0, request_id=observation.request_id, model=observation.model,
             at_s=observation.at_s, device_num_waiting=observation.nodes[0].num_waiting,
         )  # fmt: skip
-        assert again == msgspec.structs.replace(observation, route="", answer_bytes=0)
+        assert again == msgspec.structs.replace(observation, route="", answer_bytes=1)
 
 
 @pytest.mark.slow
