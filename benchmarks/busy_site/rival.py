@@ -1,4 +1,4 @@
-"""What an engineer writes in place of drlctl: ONNX Runtime behind HTTP, with one worker and a bounded queue.
+"""A plain inference server: ONNX Runtime behind HTTP, with one worker and a bounded queue.
 
 With --server it runs on a device.  It then asks the least busy server, and computes itself if that is full, fails, or is silent for half
 of the deadline.  This file uses nothing of drlctl, so it also gives the untouched model's answers.

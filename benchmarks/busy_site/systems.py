@@ -102,13 +102,13 @@ class RivalSystem:
         is_tuned = self._name == "haproxy-tuned"
         room = situation.room if is_tuned else USUAL_ROOM
         is_patient = is_tuned and situation.uplink_mbit is not None and all(fault.kind == "shared" for fault in situation.faults)
-        server_ms, queue_ms, own_room = (2000, 200, 1) if is_patient else (550, 450, 1)
+        server_ms, queue_ms = (2000, 200) if is_patient else (550, 450)
         lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=queue_ms)]
         for name in situation.servers:
             check = "" if is_patient else f"check port {RIVAL_PORTS[name]} inter 500ms fastinter 250ms fall 2 rise 1"
             limit = round(room * SPEEDS[name])
             lines.append(f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit} {check}")
-        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {own_room}\n")
+        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn 1\n")
         path = work / f"{device}.cfg"
         path.write_text("\n".join(lines))
         return path

@@ -35,7 +35,7 @@ class DeviceRequest:
     tensor_bytes: int = 0
     """As in Observation."""
     answer_bytes: int = 0
-    """The same."""
+    """Expected size of a server's answer."""
     has_own_floats: bool = False
     """Whether the input has floats for a user's network. Those are not checked, because NaN may stand for a missing value."""
     max_similarity: float = 1.0

@@ -60,7 +60,7 @@ def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(factor
 @pytest.mark.parametrize(("factor", "result"), [(1.0, "accepted"), (1.5, "rolled_back")])
 def test_a_trial_with_one_request_a_second_ends_in_minutes(factor: float, result: str) -> None:
     for seed in range(5):
-        verdict, at_s = run([Honest(1.0, factor)], seed)
+        verdict, at_s = run([Honest(1.0, factor, spread=0.6)], seed)
         assert verdict.result == result
         assert at_s < 420
 
