@@ -33,11 +33,11 @@ from drlctl.policy.generalist import generalist_for
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.release import Release, read_release
+from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import read_token
-from drlctl.runtime.node.launch import Process
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
 from drlctl.runtime.transport.frames import from_frames, to_frames

@@ -40,9 +40,9 @@ from scipy import stats
 
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
+from drlctl.runtime.host.child import THREAD_VARIABLES
 from drlctl.runtime.host.limits import describe_processor, usable_cores
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.node.launch import THREAD_VARIABLES
 from drlctl.site.machine import NodeOptions
 
 PROGRAMS = str(Path(__file__).with_name("peer_programs.py"))

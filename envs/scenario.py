@@ -171,7 +171,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                     f"a scenario with [job] has one device with requests, got topology.num_devices = {self.topology.num_devices};"
                     " set it to 1, or remove [job]"
                 )
-            if self.topology.has_named_nodes or self.topology.cloud_uplink or self.topology.routing not in (None, "home"):
+            if self.topology.has_named_nodes or self.topology.cloud_uplink or self.topology.routing not in ("price", "home"):
                 raise ValueError(
                     "a scenario with [job] has the usual machines and no choice of routes; remove topology.devices, edges,"
                     " cloud_uplink and routing"

@@ -104,8 +104,7 @@ def leg_of(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
 def finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
     """Seconds from now until a leg's server has computed work that is ready for its link in `start_s`. The way back takes `delay_s` more.
 
-    A reported backlog counts whatever its age, because new work replaces what was done since. envs/cost/predictor.py computes the same
-    for many decisions at once.
+    envs/cost/predictor.py computes the same for many decisions at once.
     """
     sent_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S)
     return _computed_s(sent_s, leg.delay_s, leg.backlog_s, work_s * leg.time_factor)

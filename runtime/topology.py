@@ -202,9 +202,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Unequal edges by name, in place of `num_edges`. The first gets the background load."""
     cloud_uplink: LinkConfig | None = None
     """A further link from each device straight to the cloud, which is one more route. Default: all routes pass an edge."""
-    routing: Routing | None = None
+    routing: Routing = "price"
     """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
-    Default: `price`, which uses all edges."""
+    The others use all edges."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
@@ -215,7 +215,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     idle_after_s: Positive = 20.0
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute."""
     hedge: bool = True
-    """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts."""
+    """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts.
+    With it, the device also tries refused requests elsewhere, and lets requests wait for the end of an outage."""
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02
@@ -273,14 +274,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return bool(self.devices or self.edges)
 
     @property
-    def routing_in_force(self) -> Routing:
-        """`routing`, or its default."""
-        return self.routing or "price"
-
-    @property
     def has_direct_route(self) -> bool:
         """Whether devices send requests straight to the cloud."""
-        return self.cloud_uplink is not None and self.routing_in_force != "home"
+        return self.cloud_uplink is not None and self.routing != "home"
 
     def names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
@@ -316,7 +312,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
         edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.names("edge")
         home = index % len(edges)
-        if self.routing_in_force == "home":
+        if self.routing == "home":
             return (edges[home],)
         return (*edges[home:], *edges[:home], *(["cloud"] if self.has_direct_route else []))
 
@@ -358,7 +354,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def usual_nodes(self) -> Topology:
         """The same with one usual device and one usual edge."""
-        return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing=None)
+        return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
 
     # ------------------------------------------------------------ all nodes
 

@@ -27,7 +27,6 @@ from benchmarks.busy_site.results import SiteRun, print_table, print_verdict, re
 from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
 from benchmarks.busy_site.systems import LOSSY, RIVALS, SYSTEMS, DrlctlSystem, RivalSystem, System
 from benchmarks.network import become_device
-from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
 
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
@@ -43,7 +42,7 @@ def read_arguments() -> argparse.Namespace:
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=list(SITUATIONS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3, 4, 5])
-    parser.add_argument("--predict", action="store_true", help="after each run of drlctl, print what `evaluate --site` expects")
+    parser.add_argument("--predict", action="store_true", help="after each row of drlctl, ask what `evaluate --site` expects")
     parser.add_argument("--short", action="store_true", help="only see that it works: two seconds of requests, and no quotas")
     return parser.parse_args()
 
@@ -79,9 +78,10 @@ def run_systems(names: list[str], machines: Machines, share: float, given: argpa
             site.train()
             needs_training = False
         if name == names[-1]:
-            site.forget_requests()
+            if seed == given.seeds[0]:
+                site.forget_requests()
             done = run(name, site, row, seed)
-            if given.predict and len(done.played.replies) >= FEWEST_REQUESTS:
+            if given.predict and seed == given.seeds[-1]:
                 done.predicted = site.predict()
         else:
             with machines.set_aside():

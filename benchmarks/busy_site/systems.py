@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import time
 import urllib.request
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,8 @@ RIVAL_PORTS = {name: port + 100 for name, port in PORTS.items()}
 QUEUES = {"first": 9, "second": 4}
 """Requests that a plain server finishes within the deadline.  A device finishes two."""
 USUAL_ROOM = 4
+REPORTS_S = 5.0
+"""Time in which a device connects again after an outage, and sends the reports that it has held."""
 HAPROXY = """global
   nbthread 1
   maxconn 200
@@ -174,11 +177,17 @@ class DrlctlSystem:
             sys.exit(f"error: drlctl {arguments[0]} has failed; see {self._machines.work}/first.log")
         return printed
 
+    def _collect_reports(self) -> None:
+        self._machines.network.set_link(1000, 0.001)
+        time.sleep(REPORTS_S if self._joined else 0)
+
     def forget_requests(self) -> None:
+        self._collect_reports()
         shutil.rmtree(self._folder / "measured", ignore_errors=True)
 
     def predict(self) -> float:
         """The percent of the recorded requests that `drlctl evaluate --site` expects in time."""
+        self._collect_reports()
         summary = json.loads(self.run("evaluate", "--site", "--simulated", "--policy", "learned", "--episodes", 30, "--json"))
         return 100 * (1 - float(summary["policies"]["learned"]["miss_fraction"]))
 

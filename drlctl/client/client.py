@@ -217,7 +217,7 @@ class AsyncClient:
 
 def send_through(client: AsyncClient, local: LocalLink) -> None:
     """Let a client in the process of its device send requests without a socket."""
-    client._submitter.local = local
+    client._submitter.use_link(local)
 
 
 def _is_small_jpeg(data: Data) -> bool:

@@ -158,12 +158,14 @@ class Submitter:
         """The latest descriptions, by version.  It is replaced as a whole."""
         self._asked_at_s = 0.0
         self._asking: dict[str, Future[ServedModel]] = {}
-        self._connection: Multiplexer | None = None
-        self.local: LocalLink | None = None
-        """Takes the requests if the device runs in this process."""
+        self._connection: Multiplexer | LocalLink | None = None
         self._connecting = threading.Lock()
         self._pid = 0
         self._is_closed = False
+
+    def use_link(self, local: LocalLink) -> None:
+        """Send requests to a device in this process, without a socket.  Call it before any other method."""
+        self._connection = local
 
     def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
         """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
@@ -244,7 +246,7 @@ class Submitter:
     def send(self, request: PreparedRequest) -> Future[Reply]:
         """Send a request, as `Multiplexer.send`."""
         assert self._connection is not None, "it was made before the request's model was known"
-        return (self.local or self._connection).send(request.submit, request.input.tensors, request.began_at_s)
+        return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
 
     def close(self) -> None:
         """Close the connection.  Safe to call twice."""
@@ -282,7 +284,7 @@ class Submitter:
             manifest = fetch_manifest(session, name or first)
         return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, num_breaks)
 
-    def _connect(self) -> Multiplexer:
+    def _connect(self) -> Multiplexer | LocalLink:
         with self._connecting:
             if self._connection is None:
                 self._pid = os.getpid()
@@ -306,6 +308,6 @@ def _done(model: ServedModel) -> Future[ServedModel]:
     return future
 
 
-def _close(connection: Multiplexer, pid: int) -> None:
+def _close(connection: Multiplexer | LocalLink, pid: int) -> None:
     if os.getpid() == pid:  # a forked process has the sockets, but not the thread
         connection.close()

@@ -68,35 +68,47 @@ def command(
     It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
     options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
     """
-    from drlctl.operate import founding, services
+    from drlctl.operate import services
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.site.folder import NODE_NAME, lasting_site_dir
-    from drlctl.site.machine import NodeOptions, machine_name
 
     require_posix()
     configure()
     folder = (site or lasting_site_dir()).absolute()
-    name = machine_name(name)
     if service:
         services.check_systemd()
-    with ProgressLine() as progress:
-        release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
-    founding.prepare_site(folder, listen, http, address or ())
-    if release is not None:
-        release()
-    options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
-    machine = founding.prepare_node(folder, name, tier, options)
-    units = [services.controller_unit(folder), *([services.node_unit(folder / NODE_NAME)] if machine is not None else [])]
+    node = services.node_unit(folder / NODE_NAME)
+    units: list[services.Unit] = []
+
+    def prepare() -> list[services.Unit]:
+        from drlctl.operate import founding
+        from drlctl.site.machine import NodeOptions, machine_name
+
+        own_name = machine_name(name)
+        with ProgressLine() as progress:
+            release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
+        founding.prepare_site(folder, listen, http, address or ())
+        if release is not None:
+            release()
+        options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
+        units.append(services.controller_unit(folder))
+        if founding.prepare_node(folder, own_name, tier, options) is not None:
+            units.append(node)
+        return units
+
+    is_node_unchanged = (node.folder / "files").is_dir() and not (settings or listen or provider) and node_listen is node_http is None
     try:
         if service:
-            services.install(units)
+            services.install(prepare())
             _print_ready(folder, f"as {' and '.join(unit.file_name for unit in units)}", " --service")
         else:
-            founding.run_first_machine(units, lambda: _print_ready(folder, "until Ctrl-C"))
+            services.run_units(prepare, lambda: _print_ready(folder, "until Ctrl-C"), node if is_node_unchanged else None)
             note("stopped")
     except SystemFailure as exc:
+        if not units:
+            raise
         raise SystemFailure(f"{exc}\n{OTHER_PORTS}") from exc
 
 

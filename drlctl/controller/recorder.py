@@ -57,8 +57,6 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     """Digest of the policy that had the request."""
     ended: Ended
     cost: float = 0.0
-    cut_off_s: float = 0.0
-    """Time for which the device had reached no server, from its start to this report."""
 
 
 class Recorder:

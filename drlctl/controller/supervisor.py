@@ -235,7 +235,6 @@ class Supervisor:
                         digest=origin.digest,
                         ended=ended,
                         cost=cost,
-                        cut_off_s=report.cut_off_s,
                     )
                 )
         if self._recorder is not None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 import threading
 from asyncio.sslproto import SSLProtocol
 from collections import Counter
 from collections.abc import Container, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +55,6 @@ class HttpServer:
             log_config=None,
             access_log=False,
             proxy_headers=False,
-            server_header=False,
             timeout_graceful_shutdown=1,
             backlog=MAX_CONNECTIONS // 4,  # asyncio accepts so many before it closes any
         )
@@ -66,14 +68,26 @@ class HttpServer:
             raise InvalidConfig(f"cannot serve HTTP on {address}: {exc.strerror or exc}; choose another --http HOST:PORT") from exc
         shown = f"[{host}]" if ":" in host else host
         self.address = f"http{'s' if certificate else ''}://{shown}:{listener.getsockname()[1]}"
-        self._server = uvicorn.Server(config)
+        self._server = _QuietServer(config)
         self._thread = threading.Thread(target=self._server.run, kwargs={"sockets": [listener]}, name="http", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Stop serving; safe to call twice."""
-        self._server.should_exit = True
+        with suppress(InvalidStateError):
+            self._server.stopped.set_result(None)
         self._thread.join()
+
+
+class _QuietServer(uvicorn.Server):
+    """Sleeps until it is `stopped`.  uvicorn would wake ten times a second, to look at a flag and to renew the header Date."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.stopped = Future[None]()
+
+    async def main_loop(self) -> None:
+        await asyncio.wrap_future(self.stopped)
 
 
 def parse_host_port(address: str) -> tuple[str, int]:

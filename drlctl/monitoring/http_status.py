@@ -14,7 +14,7 @@ import json
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from importlib import resources
 from pathlib import Path
 from typing import Protocol
@@ -152,7 +152,7 @@ def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None
 
 
 def _pages(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
-    own_names = {"localhost", host.lower(), socket.gethostname().lower()}
+    own_names = ("localhost", host.lower(), socket.gethostname().lower())
     pages: Routes = {
         "/livez": lambda _: _health(health.live(), "the main loop hangs"),
         "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
@@ -175,7 +175,7 @@ def _pages(health: Health, token: str, trusted: set[object], host: str, more: Ro
             asks_browser = path in more and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
             return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
-        if not token and not _names_this_host(request, own_names):
+        if not token and not _names_this_host(request.headers.get("host", ""), own_names):
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
         if is_api and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
@@ -200,13 +200,14 @@ def _is_from_another_site(request: Request) -> bool:
     return origin is not None and origin.partition("://")[2] != request.headers.get("host")
 
 
-def _names_this_host(request: Request, own_names: set[str]) -> bool:
+@lru_cache(maxsize=8)
+def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
     """Whether the header Host has an IP address or one of the names.
 
     Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the answer (DNS rebinding).
     """
     try:
-        name = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
+        name = urlsplit(f"//{header}").hostname or ""
         if name not in own_names:
             ipaddress.ip_address(name)
     except ValueError:

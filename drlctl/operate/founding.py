@@ -1,8 +1,7 @@
-"""The first machine of a site: its folder, its tokens, and its two processes."""
+"""The first machine of a site: its folder, its node and its tokens."""
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -16,8 +15,6 @@ from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
 from drlctl.monitoring.http_server import parse_host_port
 from drlctl.operate.joined_node import node_config
 from drlctl.operate.publishing import change_description, publish
-from drlctl.operate.restarts import keep_running
-from drlctl.operate.services import Unit, start_unit
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
 from drlctl.runtime.files import write_json
@@ -208,13 +205,3 @@ def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1)
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)
     return encode_token(Token(tier, controller, public_hosts(members), port_of(members.listen), seed)), invitation
-
-
-def run_first_machine(units: Sequence[Unit], on_ready: Callable[[], None]) -> None:
-    """Run the controller and the node until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start."""
-    with contextlib.ExitStack() as stack:
-        processes = []
-        for unit in units:
-            processes.append(start_unit(unit))
-            stack.callback(processes[-1].stop)
-        keep_running(processes, on_ready)

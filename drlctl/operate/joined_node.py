@@ -9,10 +9,10 @@ import socket
 import sys
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.systemd import counts_as_started
 from drlctl.operate.node import serve
 from drlctl.runtime.config import named_files
@@ -27,11 +27,13 @@ from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess, allowed_names
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import host_of, is_local, is_wildcard, port_of
-from drlctl.site.certificate import ensure_certificate
 from drlctl.site.description import parse_description
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower
 from drlctl.site.machine import Machine
+
+if TYPE_CHECKING:
+    from drlctl.monitoring.http_status import PagesConfig
 
 DEVICE_HTTP = "127.0.0.1:8000"
 DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
@@ -174,8 +176,13 @@ def http_address(machine: Machine) -> str:
 def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:
     """The node's pages.  If other hosts can reach them, they have HTTPS and need the token.  Raises InvalidConfig."""
     http = http_address(machine)
-    if not http or is_local(f"http://{http}"):
-        return PagesConfig(address=http) if http else None
+    if not http:
+        return None
+    from drlctl.monitoring.http_status import PagesConfig  # a server without pages starts sooner
+    from drlctl.site.certificate import ensure_certificate
+
+    if is_local(f"http://{http}"):
+        return PagesConfig(address=http)
     hosts = filter(None, [machine.options.address, machine.membership.name, socket.gethostname(), *hosts_for_others()])
     return PagesConfig(address=http, keys=folder / "keys", certificate=ensure_certificate(folder / "keys", hosts))
 

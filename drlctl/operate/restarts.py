@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable, Iterable
 
 from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.signals import stopping_on_signals
-from drlctl.runtime.node.launch import Process
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 """The first restart is immediate.  Later pauses double, from the first to the longest one."""

@@ -7,19 +7,23 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from importlib import resources
 from pathlib import Path
 from typing import NamedTuple
 
+from drlctl.operate.restarts import keep_running
 from drlctl.runtime.errors import InvalidConfig, SystemFailure
 from drlctl.runtime.files import user_id
-from drlctl.runtime.node.launch import Process
+from drlctl.runtime.host.child import Process
 from drlctl.site.folder import NODE_NAME
 
 UNIT_DIR = Path("/etc/systemd/system")
 START_S = 600.0
 """Enough to load large models."""
+HEAD_START_S = 4.0
+"""Longest time that a node has the host to itself.  If it has lost its release, it needs the controller."""
 
 
 class Unit(NamedTuple):
@@ -54,12 +58,31 @@ def node_unit(folder: Path) -> Unit:
     return Unit("node", ["join", "--folder", str(folder)], folder)
 
 
-def start_unit(unit: Unit, logs: Path | None = None) -> Process:
+def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> Process:
     """Run a unit as a child process, without systemd.  It logs into the folder `logs`, or else to stderr.  Raises SystemFailure."""
-    command = [*unit.command, "--exit-with-parent"]
-    if logs is None:
-        return Process(command, unit.name, START_S, shows_log=True)
-    return Process(command, unit.name, START_S, logs / f"{unit.name}.log")
+    log = logs / f"{unit.name}.log" if logs else None
+    return Process([*unit.command, "--exit-with-parent"], unit.name, START_S, log, shows_log=not logs, waits=waits)
+
+
+def run_units(prepare: Callable[[], Sequence[Unit]], on_ready: Callable[[], None], first: Unit | None) -> None:
+    """Run the units that `prepare` returns until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start.
+
+    `first`: a node that needs no preparation.  It starts before anything else, because requests wait for it.
+    """
+    with ExitStack() as stack:
+        processes = []
+        if first is not None:
+            early = start_unit(first, waits=False)
+            stack.callback(early.stop)
+            early.wait_for_output(HEAD_START_S)
+        units = prepare()
+        if first not in units:  # the node was removed from the site
+            stack.close()
+        for unit in units:
+            processes.append(early if unit == first else start_unit(unit, waits=False))
+            stack.callback(processes[-1].stop)
+            processes[-1].wait_until_ready()
+        keep_running(processes, on_ready)
 
 
 def unit_text(unit: Unit, user: str) -> str:

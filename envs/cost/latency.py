@@ -34,7 +34,7 @@ INPUTS = {
     "uplink_queue": "the same for the uplink, plus the time by which its next acknowledgement is late",
     "uplink_pace": "seconds per byte",
     "wan_pace": "seconds per byte",
-    "cloud_left": "the cloud's reported backlog, whatever the report's age",
+    "cloud_left": "the cloud's expected backlog",
     "edge_left": "the same for the edge",
     **dict.fromkeys(RAW_FIELDS, "the raw field, clipped"),
     "uplink_log_rate": "ln(bytes per second)",

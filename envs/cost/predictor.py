@@ -7,10 +7,9 @@ A request passes up to five queues:
     arrival at queue k = service times and delays before it + waiting times before it
     wait at queue k    = max(0, present backlog of queue k - arrival at queue k)
 
-So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller.  The reported backlogs of edge and cloud are
-used whatever the report's age, because new work replaces the work that was done since.  (On the congested scenario, a greedy policy that
-subtracts the age pays about 1.5 times the cost, because it prefers the node with the oldest report.)  `overheads.base_s` delays no
-arrival, because it is partly before the observation and partly after the answer.
+So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller.  The backlogs of edge and cloud are those
+that the device expects (runtime/node/device/request.py).  `overheads.base_s` delays no arrival, because it is partly before the
+observation and partly after the answer.
 
 With late(k) = backlog of queue k - service times and delays before it, the total wait up to queue k is
 

@@ -35,7 +35,7 @@ from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import CPU, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
-from drlctl.runtime.inference.shared_weights import OptimisedGraph
+from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import spec_of
 
@@ -150,13 +150,16 @@ class Engine:
 
     def _load(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
         info = self._info(variant)
-        runners = [self._session(variant, *part) for part in info.sessions(start, stop, exit)]
-        if len(runners) == 1:
-            return runners[0]
-        if info.is_worth_a_session(start, stop, sum(runner.session.shared_bytes for runner in runners)):
+        parts = info.sessions(start, stop, exit)
+        if len(parts) == 1:
+            return self._session(variant, start, stop, exit)
+        is_whole_on_cpu = len(parts) == self.manifest.num_stages and self._providers.get(variant, (CPU,))[0] == CPU
+        if is_whole_on_cpu and info.is_worth_a_session(start, stop, count_shareable(self._read_weights(variant, info).by_name)):
             with suppress(MissingFile):  # the stages give the same answer
-                return self._session(variant, start, stop, exit)
-        return _Chain(runners)
+                whole = self._session(variant, start, stop, exit)
+                if info.is_worth_a_session(start, stop, whole.session.shared_bytes):
+                    return whole
+        return _Chain([self._session(variant, *part) for part in parts])
 
     def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
         segment = self._info(variant).segments.get(segment_key(start, stop, exit))

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
+from contextvars import ContextVar
 from functools import cache
 from typing import NamedTuple
 
@@ -23,7 +24,7 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import memory_limit_bytes
 from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
-from drlctl.runtime.inference.shared_weights import OptimisedGraph, is_convolutional, num_bytes, optimise
+from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, num_bytes, optimise
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,8 @@ MEMORY_SHARE = 0.75
 """Share of the free memory that the tensors of all graphs may use. A request that needs more fails, and the process goes on."""
 WARNING, FATAL = 2, 4
 """Severities of ONNX Runtime's log messages."""
+
+_RUN_OPTIONS = ContextVar[ort.RunOptions | None]("run options", default=None)
 
 
 class Graph(NamedTuple):
@@ -63,6 +66,23 @@ class MissingProvider(SystemFailure):
 
 class WrongProvider(SystemFailure):
     """An execution provider whose results differ from the CPU's."""
+
+
+class Cancellation:
+    """With it, another thread ends the runs in a `with` block after their present operator. They then raise an error."""
+
+    def __init__(self) -> None:
+        self._options = ort.RunOptions()
+
+    def __enter__(self) -> None:
+        _RUN_OPTIONS.set(self._options)
+
+    def __exit__(self, *exc: object) -> None:
+        _RUN_OPTIONS.set(None)
+
+    def cancel(self) -> None:
+        """End the present run, and all later ones in the block."""
+        self._options.terminate = True
 
 
 class ProviderSession:
@@ -94,9 +114,12 @@ class ProviderSession:
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
         """
         session = self.session
+        options = _freeing() if frees_memory else _RUN_OPTIONS.get()
         try:
-            outputs: list[np.ndarray] = session.run(self._outputs, feed, _freeing() if frees_memory else None)
-        except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            outputs: list[np.ndarray] = session.run(self._outputs, feed, options)
+        except Exception as exc:  # the errors of ONNX Runtime have no common base
+            if options and options.terminate:
+                raise
             return self._run_on_next(session, feed, exc)
         return outputs
 
@@ -180,7 +203,7 @@ class _SharingSession(ort.InferenceSession):  # type: ignore[misc]  # ONNX Runti
 
 
 def _open_on_cpu(graph: Graph) -> ort.InferenceSession:
-    if graph.optimised is not None and is_convolutional(graph.weights):
+    if graph.optimised is not None and count_shareable(graph.weights):
         try:
             if graph.data not in graph.optimised:
                 graph.optimised[graph.data] = optimise(graph.data, _cpu_options(graph._replace(num_threads=1)))

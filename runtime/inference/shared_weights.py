@@ -35,11 +35,11 @@ class OptimisedGraph(NamedTuple):
     """Those of `weights` that a session can use without a copy."""
 
 
-def is_convolutional(weights: Mapping[str, ort.OrtValue]) -> bool:
-    """Whether most of these weights are float32 kernels, and enough to share them."""
+def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
+    """The bytes of the float32 kernels, if they are most of these weights and enough to share them; else 0."""
     kernels = [value for value in weights.values() if len(value.shape()) > 2 and value.data_type() == "tensor(float)"]
     kernel_bytes = sum(map(num_bytes, kernels))
-    return kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values()))
+    return kernel_bytes if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values())) else 0
 
 
 def num_bytes(value: ort.OrtValue) -> int:

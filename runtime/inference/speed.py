@@ -10,7 +10,6 @@ import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable
 from functools import partial
 from timeit import timeit
 from typing import NamedTuple
@@ -36,7 +35,8 @@ SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
 LARGE_CHANGE = 1.5
 """One that differs by this factor is reported at once."""
 SUDDEN_RUNS, SUDDEN_S = 2, 0.25
-"""Older requests do not count if so many in a row, which took so long together, all differ from them by LARGE_CHANGE."""
+"""Older requests do not count if so many in a row, which took so long together, all differ from them by LARGE_CHANGE.
+One is enough if it was twice as fast, and saved that time."""
 
 
 class Timing(NamedTuple):
@@ -46,21 +46,19 @@ class Timing(NamedTuple):
     reference_s: float
 
 
-def measure_speed(engine: Engine, must_stop: Callable[[], bool], tier: Tier = "edge") -> Speed | None:
-    """Run each variant as far as the tier can, with one thread and with all.  None once `must_stop` says so.  Raises like `Engine.run`."""
+def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
+    """Run each variant as far as the tier can, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
     percents = {}
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
-        single[variant] = alone[variant] = _slowdown(engine, variant, tier, must_stop)
+        single[variant] = alone[variant] = _slowdown(engine, variant, tier)
         threaded = engine.threaded(variant)
-        if not must_stop() and threaded is not None:
-            alone[variant] = min(single[variant], _slowdown(threaded, variant, tier, must_stop))
+        if threaded is not None:
+            alone[variant] = min(single[variant], _slowdown(threaded, variant, tier))
         fastest = threaded if threaded is not None and alone[variant] < single[variant] else engine
         if manifest.largest_segment(tier)[1] > 1:
-            percents[variant] = _compare_stages(fastest, variant, must_stop)
-        if must_stop():
-            return None
+            percents[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
     is_on_cpu = engine.providers().get(full) == (CPU,)
     return Speed(
@@ -73,7 +71,7 @@ def measure_speed(engine: Engine, must_stop: Callable[[], bool], tier: Tier = "e
 
 def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
-    slowdown = _slowdown(engine, engine.manifest.full_variant, tier, lambda: True)
+    slowdown = _slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
     return _slow_down(measured, slowdown / (measured.slowdown * measured.speedup))
 
 
@@ -82,7 +80,7 @@ def _slow_down(speed: Speed, factor: float) -> Speed:
     return replace(speed, slowdowns=slowdowns, decoding=limit_slowdown(speed.decoding * factor))
 
 
-def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], bool]) -> float:
+def _slowdown(engine: Engine, variant: str, tier: Tier, most_runs: int = MOST_RUNS) -> float:
     manifest = engine.manifest
     whole = (variant, *manifest.largest_segment(tier))
     inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
@@ -94,12 +92,12 @@ def _slowdown(engine: Engine, variant: str, tier: Tier, must_stop: Callable[[], 
 
     first_s = run_s()
     runs_s: list[float] = []
-    while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < MOST_RUNS and not must_stop():
+    while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < most_runs:
         runs_s.append(run_s())
     return limit_slowdown(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
 
 
-def _compare_stages(engine: Engine, variant: str, must_stop: Callable[[], bool]) -> tuple[int, ...]:
+def _compare_stages(engine: Engine, variant: str) -> tuple[int, ...]:
     """The slowdown of each stage in percent of the whole variant's.
 
     The stages take turns, as in a request.  The fastest run of each counts, because a pause of the host hits only some of them.
@@ -110,8 +108,6 @@ def _compare_stages(engine: Engine, variant: str, must_stop: Callable[[], bool])
     runs = [partial(engine.run, variant, *stage, random_inputs(manifest.variants[variant], stage[0], rng)) for stage in stages]
     rounds_s: list[list[float]] = []
     while len(rounds_s) < FEWEST_ROUNDS or (len(rounds_s) < MOST_RUNS and np.sum(rounds_s) < MEASURING_S):
-        if must_stop():
-            return ()
         rounds_s.append([timeit(run, number=1) for run in runs])
     slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.reference_s(variant, *stage) for stage in stages], 1e-9)
     weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.reference_s(variant, *stages[-1])]
@@ -148,7 +144,8 @@ class _Recent:
         for _, timing in reversed(self._timings.copy()):
             ratios.append(timing.took_s / timing.reference_s)
             total_s += timing.took_s
-            if len(ratios) >= SUDDEN_RUNS and total_s >= SUDDEN_S:
+            has_recovered = usual * timing.reference_s - timing.took_s >= max(SUDDEN_S, timing.took_s)
+            if has_recovered or (len(ratios) >= SUDDEN_RUNS and total_s >= SUDDEN_S):
                 nearest = min(max(usual, min(ratios)), max(ratios))
                 return usual if usual / LARGE_CHANGE < nearest < usual * LARGE_CHANGE else nearest
         return usual

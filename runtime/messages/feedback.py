@@ -6,7 +6,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, NotNegative, Reason, Software, Status
+from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
@@ -118,8 +118,6 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     routes: RouteReports = ()
     drift: Annotated[tuple[Drift, ...], msgspec.Meta(max_length=MAX_DRIFTS)] = ()
     """From the policies in use, the worst first."""
-    cut_off_s: NotNegative = 0.0
-    """Time since its start for which the device was in use and reached no server. It tells of outages whose reports were lost."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

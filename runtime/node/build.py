@@ -69,7 +69,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     )
     if config.tier != "device":
         return ServerMachine(node, equipment.trusts, config.controller)
-    link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing_in_force != "home" else None
+    link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing != "home" else None
     edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to) if node.peers.up else None
     return DeviceMachine(
         node,

@@ -55,7 +55,9 @@ ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
 LONGEST_WAIT_S = 1.0
 SPEEDS_PERIOD_S = 0.2
-"""Shortest time between two looks at the node's speeds."""
+"""Shortest time between two looks at the node's speeds. A device looks only when a Tick is due anyway, so that no request waits for it."""
+SETTLING_S = 5.0
+"""A server that starts again serves at once, because devices wait for it. It measures its speed after this time."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
@@ -113,7 +115,9 @@ class NodeLoop:
             emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
             meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload)
             self._meter = stack.enter_context(closing(meter))
-            if config.tier == "device" or not self._releases.has_resumed:  # else devices wait for it, so it measures while it serves
+            if config.tier != "device" and self._releases.has_resumed:
+                self._meter.begin_at_s = time.perf_counter() + SETTLING_S
+            else:
                 self._meter.measure_all()
             self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
@@ -224,7 +228,8 @@ class NodeLoop:
     def _tick(self) -> None:
         at_s = time.perf_counter()
         is_new_second = at_s >= self._next_memory_s
-        if not is_new_second and at_s < min(self.machine.next_tick_at_s, self._next_speeds_s):
+        wants_speeds = at_s >= self._next_speeds_s and self._config.tier != "device"
+        if not (is_new_second or wants_speeds or at_s >= self.machine.next_tick_at_s):
             return
         for event in (*self._sockets.moving(at_s), *self._links.moving(self.machine.node.peers.active, at_s)):
             self._handle(event)
@@ -233,7 +238,8 @@ class NodeLoop:
             self._next_speeds_s = at_s + SPEEDS_PERIOD_S
             node = self.machine.node
             is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
-            speeds = self._meter.speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=node.down.is_needed(at_s))
+            is_needed = node.down.is_needed(at_s) or (self._config.tier == "device" and node.counters["requests"] > 0)
+            speeds = self._meter.speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
         if not is_new_second:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
@@ -270,6 +276,8 @@ class NodeLoop:
                 self._quick.append(instruction)
             case events.Run() | events.RunBatch():
                 self._worker.submit(instruction)
+            case events.CancelRun(worker=worker):
+                self._worker.cancellations[worker].cancel()
             case events.Inspect() if self._inspector.is_quick(instruction):
                 self._handle(self._inspector.inspect(instruction))
             case events.Inspect():
@@ -350,7 +358,6 @@ def run_node(
         sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
         sys.stdout.flush()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
         node.run()
     gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second

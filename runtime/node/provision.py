@@ -43,22 +43,28 @@ class Provision:
     def prepare(self, session: Session | None, manifest: Manifest) -> tuple[ModelCopied, Engine]:
         """Fetch a version of a model and load it, unless the node has it. The caller adds its engine under `ModelCopied.key`.
 
+        A server that starts again has no session, and loads only the full model. Its SpeedMeter loads the other segments later.
         Raises the errors of `fetch_file` and of Engine.
         """
-        for file in list_files(manifest, self._config.tier):
-            fetch_file(session, file, self.store)
+        config = self._config
+        is_hurried = session is None and config.tier != "device" and not config.topology.emulation_notice()
+        for file in list_files(manifest, config.tier):
+            if not is_hurried or file != manifest.variants[manifest.full_variant].weights:  # the engine verifies those next
+                fetch_file(session, file, self.store)
         key = f"{manifest.model}@{manifest.version}"
         if (engine := self.engines.get(key)) is not None:
             return ModelCopied(key=key, manifest=engine.manifest), engine
-        engine = self._load(StoredModel(manifest, self.store))
+        engine = self._load(StoredModel(manifest, self.store), is_hurried=is_hurried)
         if manifest.pictures is not None:
             load_formats()
         fractions = fixed_fractions(engine, self._machine.batching, self._config.tier)
         return ModelCopied(key=key, manifest=manifest, fixed_fractions=fractions), engine
 
-    def _load(self, source: Path | StoredModel) -> Engine:
+    def _load(self, source: Path | StoredModel, *, is_hurried: bool = False) -> Engine:
         engine = Engine(source, self._machine.provider_order, self._machine.threads_on(usable_cores()))
-        if self._config.preload:
+        if is_hurried:
+            engine.load(engine.manifest.full_variant, *engine.manifest.largest_segment(self._config.tier))
+        elif self._config.preload:
             engine.preload(self._config.tier)
         return engine
 

@@ -58,6 +58,10 @@ class Pace:
         """`is_fixed`: whether computations take the expected time unless a measurement says otherwise, as on emulated tiers."""
         self._is_fixed = is_fixed
         self._value = self._latest = 1.0
+        self.deviation = 0.0
+        """Mean deviation of the computations from the average, as a share of it. A wait has this reserve for the running job."""
+        self._fastest = math.inf
+        """Of the usual paces so far."""
         self._measured_at_s = -math.inf
         self.usual = 1.0
         """The pace without a recent computation."""
@@ -65,12 +69,21 @@ class Pace:
     def assume(self, pace: float) -> None:
         """The node has measured this pace over a longer time."""
         self.usual = self._value = pace
+        self._fastest = min(self._fastest, pace)
 
     def add(self, took_s: float, expected_s: float, at_s: float) -> None:
-        """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then."""
+        """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then.
+
+        A very short one shows at once that a slow node has recovered.
+        """
         if expected_s > 0:
             self._latest = took_s / expected_s
-            self._value += SMOOTHING * (min(self._latest, 2 * self._value) - self._value)
+            if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
+                self._value = recovered
+            change = min(self._latest / self._value - 1, 1.0)
+            self._value *= 1 + SMOOTHING * change
+            if not self._is_fixed:
+                self.deviation += SMOOTHING * (abs(change) - self.deviation)
             self._measured_at_s = at_s
 
     @property

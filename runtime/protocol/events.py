@@ -277,6 +277,12 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it was queued while all workers were busy."""
 
 
+class CancelRun(msgspec.Struct, frozen=True):
+    """Stop a worker's Run early. It still ends with a Computed."""
+
+    worker: int
+
+
 class Inspect(msgspec.Struct, frozen=True, kw_only=True):
     """Inspect an input: compute its fingerprint and its thumbnail, as requested."""
 
@@ -370,6 +376,7 @@ Instruction = (
     | RestartLinks
     | Run
     | RunBatch
+    | CancelRun
     | Inspect
     | LoadRelease
     | CancelLoad

@@ -46,6 +46,8 @@ HANDSHAKE_BYTES = 4096
 """Most bytes that a peer sends before its key is admitted. An honest one sends about 600."""
 CHECK_S, HURRIED_CHECK_S = 0.05, 0.01
 """Time between two checks, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per millisecond."""
+TRUSTED_CHECK_S = 0.2
+"""The same while all peers have trusted keys. Twenty checks a second took 0.7 % of a core."""
 LARGE_BYTES = 1024 * 1024
 CONNECTION_S = 0.001
 """With many connections, the time between two checks for each of them, unless the process grows. A look at one takes about 10 us."""
@@ -97,6 +99,7 @@ class ConnectionGuard:
         self._connections: dict[int, _Connection] = {}
         self.accounts: dict[bytes, PeerAccount] = {}
         """By the id of the peer."""
+        self._trusts_all = False
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
         self.num_displaced = 0
@@ -110,6 +113,7 @@ class ConnectionGuard:
     def opened(self, fd: int) -> None:
         """A connection was accepted. If there are too many, close the one that has been silent for longest."""
         self._connections[fd] = _Connection(*find_peer(fd, self._port), time.monotonic())
+        self._trusts_all = False
         if len(self._connections) > self._max_connections:
             self.check()
             silent = min(self._connections, key=self._silence)
@@ -153,6 +157,7 @@ class ConnectionGuard:
                 unsent_bytes = account.sent_bytes - counts.acknowledged_bytes - counts.unsent_bytes
                 held[fd] = max(unfinished[fd], counts.received_bytes - account.read_bytes) + max(0, unsent_bytes)
                 trusted_keys.add(account.key)
+        self._trusts_all = bool(self._keyring) and not of_strangers
         self._enforce(of_strangers, self._stranger_bytes, "bytes of strangers")
         self._enforce(dict.fromkeys(of_strangers, 1), MAX_STRANGERS, "connections of strangers")
         self._enforce(held, BUDGET_BYTES + KEY_BYTES * len(trusted_keys), "bytes in unfinished, unread and unsent messages")
@@ -213,7 +218,9 @@ class ConnectionGuard:
     @property
     def pause_s(self) -> float:
         """Time until the next check."""
-        return CHECK_S if self._memory_bytes is None else HURRIED_CHECK_S
+        if self._memory_bytes is not None:
+            return HURRIED_CHECK_S
+        return TRUSTED_CHECK_S if self._trusts_all else CHECK_S
 
     def _silence(self, fd: int) -> tuple[bool, float]:
         """Sorts connections: first those of strangers, then by their last message."""

@@ -29,6 +29,9 @@ class LocalLink:
     If the loop hangs, one thread ends all requests that are LATE_S past their deadlines, so a request needs no timer.
     """
 
+    num_breaks = 0
+    """As in Multiplexer."""
+
     def __init__(self, wake: Callable[[], None]) -> None:
         self.peer = secrets.token_bytes(16)
         """Its id among the loop's peers.  Those of a socket may choose theirs, but cannot guess it."""
@@ -39,6 +42,11 @@ class LocalLink:
         """Request id -> its reply, and when it counts as lost."""
         self._has_missed = False
         self._closed = threading.Event()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device still runs."""
+        return not self._closed.is_set()
 
     def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
         """As `Multiplexer.send`, but InvalidTensor is raised at once."""

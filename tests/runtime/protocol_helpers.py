@@ -179,7 +179,7 @@ def make_device(
 
 def hear_from_above(node: Machine, at_s: float) -> None:
     telemetry = (NodeTelemetry(tier="edge", backlog_s=0.25, num_waiting=2), NodeTelemetry(tier="cloud", age_s=0.05))
-    node.handle(received(Pong(sequence=0, nodes=telemetry), at_s=at_s, source="up"))
+    node.handle(received(Pong(sequence=0, nodes=telemetry, others_load=1.0), at_s=at_s, source="up"))
 
 
 def decision(cuts: tuple[int, int], exit: int = 1) -> Decision:

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from functools import lru_cache
 from importlib import metadata as installed
 from typing import Any
 
 import msgspec
-from starlette.requests import ClientDisconnect, Request
+from starlette.datastructures import QueryParams
+from starlette.requests import Request
 from starlette.responses import Response
 
 from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
@@ -104,8 +105,12 @@ class InferenceApi:
         version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
         manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] is None)
         if is_inference:
-            async with self._body(request) as body:
+            body = bytearray()
+            try:
+                await self._receive(request, body)
                 return await _infer(self._client, manifest, version, request, body)
+            finally:
+                self._held_bytes -= len(body)
         if match["action"] == "ready":
             return await _readiness(self._client, manifest.model)
         return _json({"name": manifest.model, "platform": "drlctl", "max_batch_size": 0} if match["action"] else metadata(manifest))
@@ -118,30 +123,22 @@ class InferenceApi:
         except UnknownModel as exc:
             raise _Refusal(404, str(exc)) from exc
 
-    @asynccontextmanager
-    async def _body(self, request: Request) -> AsyncIterator[bytearray]:
-        """The body, which counts for the limit of memory during the block."""
+    async def _receive(self, request: Request, body: bytearray) -> None:
+        """Fill the body, and count it for the limit of memory."""
         if request.headers.get("content-encoding", "identity") != "identity":
             raise _Refusal(415, "compressed bodies are not supported")
         self._check_room(0, _length(request, "content-length") or 0)
-        body = bytearray()
-        try:
-            await self._receive(request, body)
-            yield body
-        finally:
-            self._held_bytes -= len(body)
-
-    async def _receive(self, request: Request, body: bytearray) -> None:
         try:
             async with asyncio.timeout(BODY_S):
-                async for part in request.stream():
-                    self._check_room(len(body), len(part))
-                    self._held_bytes += len(part)
-                    body += part
+                while (part := await request.receive())["type"] == "http.request":
+                    self._check_room(len(body), len(part["body"]))
+                    self._held_bytes += len(part["body"])
+                    body += part["body"]
+                    if not part["more_body"]:
+                        return
         except TimeoutError as exc:
             raise _Refusal(408, f"the body has not arrived within {BODY_S:g} s") from exc
-        except ClientDisconnect as exc:
-            raise _Refusal(400, "the connection ended within the body") from exc
+        raise _Refusal(400, "the connection ended within the body")
 
     def _check_room(self, num_bytes: int, more_bytes: int) -> None:
         if num_bytes + more_bytes > MAX_BODY_BYTES:
@@ -159,7 +156,7 @@ async def _readiness(client: AsyncClient, model: str) -> Response:
 
 async def _infer(client: AsyncClient, manifest: Manifest, version: str, request: Request, body: bytearray) -> Response:
     """`version`: empty for any.  During a rollout, another one than that of `manifest` may answer then."""
-    options = _options(request.query_params, manifest, is_query=True)
+    options = _read_query(request.scope["query_string"], manifest.model).copy()
     if version:
         options["version"] = version
     json_bytes = _length(request, JSON_LENGTH)
@@ -180,7 +177,7 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
     is_quick = json_bytes <= QUICK_JSON_BYTES
     asked, data = read_request(*parts) if is_quick else await asyncio.wrap_future(_READER.submit(read_request, *parts))
     try:
-        answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest, is_query=False))
+        answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest.model, is_query=False))
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
         answer = exc.answer
         if not answer.tensors:
@@ -192,7 +189,12 @@ async def _manifest_of(answer: Answer, expected: Manifest, client: AsyncClient) 
     return expected if answer.version == expected.version else await client.describe(answer.model, answer.version)
 
 
-def _options(given: Mapping[str, Any], manifest: Manifest, *, is_query: bool) -> RequestOptions:
+@lru_cache(maxsize=32)
+def _read_query(query: bytes, model: str) -> RequestOptions:
+    return _options(QueryParams(query), model, is_query=True)
+
+
+def _options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
     """Parameters may have further names, which are meant for other servers.  One that looks like a mistyped option is refused."""
     for name in sorted(given.keys() - {*OPTIONS, *(() if is_query else TRITON_PARAMETERS)}):
         if is_query or (len(name) < 100 and similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
@@ -201,7 +203,7 @@ def _options(given: Mapping[str, Any], manifest: Manifest, *, is_query: bool) ->
     try:
         if timeout_us := msgspec.convert(given.get("timeout", 0), float):  # of Triton's clients
             known.setdefault("deadline_s", timeout_us / 1e6)
-        return msgspec.convert(known | {"model": manifest.model}, RequestOptions, strict=not is_query)
+        return msgspec.convert(known | {"model": model}, RequestOptions, strict=not is_query)
     except msgspec.ValidationError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
 

@@ -6,6 +6,7 @@ Any device can report anything, so each figure is held within the limits of a sc
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import shutil
 from collections import Counter
@@ -27,15 +28,16 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.config import named_files
 from drlctl.runtime.messages import TIERS, LinkView, RouteView
+from drlctl.runtime.node.device.waiting import STALL_S
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, without_emulation
-from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, TRACE_S, ConstantRate, TraceRate
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, ConstantRate, TraceRate
 
 SHORTEST_GAP_S = 1e-4
 LONGEST_GAP_S = 10.0
 """A pause counts as at most this long.  All queues are empty by then, and the simulator would only compute more heartbeats."""
-HOLE_S = 1.0
-"""If a device was cut off between two recorded requests that are further apart, the reports of others may have been lost."""
+LONGEST_STEP = 5.0
+"""In the trace of a link, a pause counts as at most so many mean gaps.  So requests meet outages as often as the recorded ones did."""
 NUM_LATEST = 50
 """Requests of each device that tell the deadline and the privacy limit, which the owner may have changed lately."""
 FASTEST_BYTES_PER_S = 1e11
@@ -54,17 +56,28 @@ class Timeline:
         # Its distance to the controller's is the least one of all later reports.
         own_s = np.array([request.observation.at_s for request in requests])
         distance_s = np.array([request.at_s for request in requests]) - own_s
-        at_s = own_s + np.minimum.accumulate(distance_s[::-1])[::-1]
+        waited_s = np.array([request.ended.deadline_s - request.observation.deadline_s for request in requests]).clip(0, LONGEST_GAP_S)
+        at_s = own_s + np.minimum.accumulate(distance_s[::-1])[::-1] - waited_s
         self.name = requests[0].device
         self.requests = [requests[index] for index in at_s.argsort()]
-        gaps_s = np.diff(np.sort(at_s))
-        cut_off_s = np.diff([request.cut_off_s for request in self.requests]).clip(0, gaps_s) * (gaps_s > HOLE_S)
-        self.holes_s = np.minimum(cut_off_s, TRACE_S)
-        """[R - 1] outage between each request and the next that no recorded request has seen."""
-        self.steps_s = (gaps_s - cut_off_s).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
-        """[R - 1] the rest of the time between them."""
-        self.gaps_s = self.steps_s[self.holes_s == self.holes_s.min()]
-        """The gaps in which no request is missing."""
+        self.gaps_s = np.diff(np.sort(at_s)).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+        """[R - 1] the time from each request to the next."""
+        self._useless_slowdown = math.inf
+
+    def leave_out_slow_edges(self, reference_s: float, deadline_s: float) -> None:
+        """Count an edge as unreachable while it is twice as slow as usual, and needs over half of the deadline for the full model.
+
+        Simulated machines have constant speeds, so an outage is the nearest thing that they can replay.
+        """
+        self._useless_slowdown = max(2 * self.find_slowdown("edge"), deadline_s / 2 / reference_s)
+
+    def list_working(self, request: Recorded) -> list[RouteView]:
+        """The routes that could have answered this request."""
+        slowdown = request.speeds["edge"].speed.slowdown if "edge" in request.speeds else 0.0
+        routes = _list_routes(request)
+        return [
+            route for route in routes if route.uplink.overdue_s < STALL_S and slowdown * route.edge.time_factor < self._useless_slowdown
+        ]
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""
@@ -131,7 +144,7 @@ def trace_uplink(devices: Sequence[Timeline], servers: Collection[str] = ()) -> 
     def find_views(routes: list[RouteView]) -> list[LinkView]:
         return [route.uplink for route in routes if route.name in servers or not servers]
 
-    return _trace_link(devices, find_views, has_holes=True)
+    return _trace_link(devices, find_views)
 
 
 def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedLink | None:
@@ -141,27 +154,24 @@ def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedL
             return None
         return [route.wan for route in through if route.cloud.reachable]
 
-    return _trace_link(devices, find_views, has_holes=False)
+    return _trace_link(devices, find_views)
 
 
-def _trace_link(
-    devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None], *, has_holes: bool
-) -> RecordedLink | None:
+def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None]) -> RecordedLink | None:
     """`find_views` gives no view of a link that is down, and None if that is unknown.  A trace begins when its link is first up."""
     traces = []
     views = []
     down_s = total_s = 0.0
     for device in devices:
         periods: list[tuple[float, float]] = []
-        for request, step_s, hole_s in zip(device.requests, device.steps_s, device.holes_s, strict=False):
-            found = find_views(_list_routes(request))
+        steps_s = device.gaps_s.clip(max=LONGEST_STEP * device.gaps_s.mean())
+        for request, step_s in zip(device.requests, steps_s, strict=False):
+            found = find_views(device.list_working(request))
             if found:
                 views.append(found[0])
                 periods.append((step_s, min(found[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)))
             elif found is not None and periods:
                 periods.append((step_s, 0.0))
-            if has_holes and hole_s and periods:
-                periods.append((hole_s, 0.0))
         if periods:
             lengths_s, rates = np.array(periods).T
             mbps = (rates * 8e-6).round(4).tolist()
@@ -199,7 +209,7 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
 
     `usual`: the device whose speeds the profile has.  `clouds`: the names of the site's clouds.  Each device must have reached an edge.
     """
-    keeps_home = described.routing_in_force == "home"
+    keeps_home = described.routing == "home"
     used = {device.name: _list_edges(device, clouds)[: 1 if keeps_home else None] for device in devices}
     edges = sorted({edge for names in used.values() for edge in names})
     any_edge = () if keeps_home else edges
@@ -209,7 +219,7 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
         wan=_replay_link(described.wan, _trace_wan(devices, edges), folder),
     )
     if described.cloud_uplink is not None and clouds and (direct := trace_uplink(devices, clouds)):
-        topology = replace(topology, cloud_uplink=_replay_link(described.cloud_uplink, direct, folder), routing=described.routing_in_force)
+        topology = replace(topology, cloud_uplink=_replay_link(described.cloud_uplink, direct, folder), routing=described.routing)
     if len(devices) == len(edges) == 1:
         return topology
     device_groups = {
@@ -224,7 +234,7 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
         for device in devices
     }
     edge_groups = {_name_node(edge): _replay_edge(edge, described, devices, usual, folder) for edge in edges}
-    return replace(topology, devices=device_groups, edges=edge_groups, routing=described.routing_in_force)
+    return replace(topology, devices=device_groups, edges=edge_groups, routing=described.routing)
 
 
 def _list_edges(device: Timeline, clouds: Collection[str]) -> list[str]:
@@ -245,7 +255,7 @@ def _replay_edge(name: str, described: Topology, devices: Sequence[Timeline], us
     uplink = None
     own = trace_uplink(devices, [name])
     shared = trace_uplink(devices)
-    if described.routing_in_force != "home" and own and shared and own.differs_from(shared):
+    if described.routing != "home" and own and shared and own.differs_from(shared):
         uplink = _replay_link(described.uplink_of(usual.name, name).config, own, folder)
     return EdgeGroup(
         time_factor=_limit_factor(median(home.speed.slowdown * view.time_factor for home, view in seen) / usual.find_slowdown("edge")),

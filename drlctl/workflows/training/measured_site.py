@@ -139,6 +139,8 @@ def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = 
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
     if devices := _choose_devices(devices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
+        for device in devices:
+            device.leave_out_slow_edges(reference.host_full_model_s, scenario.workload.deadline_s)
     else:
         notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
         usable = [name for name in names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
@@ -241,7 +243,7 @@ def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timel
     load = 0.0
     for one in recorded:
         weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES
-        load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.steps_s.sum())
+        load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.gaps_s.sum())
     return load
 
 

@@ -24,7 +24,7 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S, waking
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.node.device.routes import SAFETY
 from drlctl.runtime.protocol.admission import longest_wait_s
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
 
@@ -150,7 +150,7 @@ def follows_decision(request: SimulatedRequest) -> bool:
 def expect_backlogs(world: World, index: int, request: SimulatedRequest) -> tuple[float, float]:
     """The backlogs that a request will find on the edge and the cloud behind a hop: the reports, and the requests on their way."""
     hop = world.hops[index]
-    edge_s = hop.queue.backlog_s
+    edge_s = contention.drain_backlog(hop.queue.backlog_s, world.env.now_s - hop.queue_at_s, hop.above.others_load)
     cloud_s = hop.above.cloud.backlog_s
     place = world.devices[hop.lower].first_open
     while place != NO_REQUEST:

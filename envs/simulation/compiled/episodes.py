@@ -76,9 +76,7 @@ class Pool:
         self.envs = records([Environment(setup.constants, time_zero_s(each.topology), unused) for each, _ in episodes])
         """[P]"""
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
-        routers = (
-            new_router(topology.routing_in_force, name, num_devices, setup.constants.deadline_s) for name in topology.names("device")
-        )
+        routers = (new_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.names("device"))
         self.devices = records([DeviceState(router) for router in routers])
         """[D]"""
         self.nodes = records(_nodes(setup, self._ends[0]))

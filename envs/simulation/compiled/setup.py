@@ -85,7 +85,7 @@ def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manif
         requests_per_device=scenario.workload.num_requests,
         base_s=profile.overheads.base_s,
         max_in_flight=topology.max_in_flight,
-        most_routes=1 if topology.routing_in_force == "home" else topology.num_edges + topology.has_direct_route,
+        most_routes=1 if topology.routing == "home" else topology.num_edges + topology.has_direct_route,
         idle_after_s=topology.idle_after_s,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,

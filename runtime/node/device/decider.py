@@ -39,7 +39,7 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Send
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, Feedback, ended_of
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, Feedback, Outbox, ended_of
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """The reasons of a policy whose counters have other names."""
@@ -90,7 +90,7 @@ class Decider:
         self._max_retries = self._retries = float(max_retries)
         self._timeouts: list[tuple[float, int]] = []
         self._feedback = Feedback() if controller or self.policies.present else None
-        self._cut_off_s = 0.0
+        self.outbox = Outbox()
         self._reported: object = None
         """The state in the last report. An idle device reports a change at once."""
 
@@ -195,6 +195,8 @@ class Decider:
             self._node.releases.is_connected = False
             if event.change == "opened":
                 self.report_at(event.at_s)
+            else:
+                self.outbox.on_closed()
 
     def report_at(self, at_s: float) -> None:
         """Make the next report due."""
@@ -267,10 +269,9 @@ class Decider:
         return [(route.edge, route.state) for route in self._routes(at_s)]
 
     def _report(self, feedback: Feedback, at_s: float, *, is_idle: bool) -> list[Send]:
-        ended, origins = feedback.take(at_s, is_idle=is_idle)
+        period_s = ROLLOUT_PERIOD_S if self._node.releases.rollout.candidate else REPORT_PERIOD_S
+        ended, origins = feedback.take(at_s, period_s, is_idle=is_idle)
         now = self._node.status(0, at_s)
-        if len(now.telemetry) == 1 and not is_idle:
-            self._cut_off_s += REPORT_PERIOD_S
         report = DeviceReport(
             name=now.name,
             emulated=now.emulated,
@@ -283,8 +284,8 @@ class Decider:
             software=now.software,
             release=now.release,
             routes=self._routes(at_s),
-            cut_off_s=self._cut_off_s,
         )
         for policy in self.policies.held:
             policy.read(report, at_s)
-        return [Send(target="controller", peer=self._controller, message=replace(report, drift=self.drift))] if self._controller else []
+        reports = self.outbox.pass_on(replace(report, drift=self.drift), at_s) if self._controller else []
+        return [Send(target="controller", peer=self._controller, message=each) for each in reports]

@@ -103,6 +103,10 @@ class Hedging:
         wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
         return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
+    def would_admit(self, task: Task, at_s: float) -> bool:
+        """The same without the reserve of a backup."""
+        return self._node.scheduler.would_admit(task, self._backups_of(task.hosted)[-1], at_s)
+
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
         allowance = self._node.limits.allowance
         if (hosted.key, allowance) not in self._backups:
@@ -122,7 +126,7 @@ class Hedging:
             return
         if not self.hedges or request.submit.decision is not None or up is None or task.decision is None:
             return
-        backlogs_s = expect_backlogs(up, request, self._requests.values())
+        backlogs_s = expect_backlogs(up, request, self._requests.values(), at_s)
         wait_s = up.wait_s(at_s) + sum(itertools.compress(backlogs_s, request.computes_on[1:]))
         wait_s += up.link_views(at_s)[0].expect_answer_s(request.answer_bytes)
         expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
@@ -131,6 +135,11 @@ class Hedging:
     def _watch(self, request: DeviceRequest, until_s: float) -> None:
         request.hedge_at_s = until_s
         self.next_tick_at_s = min(self.next_tick_at_s, until_s)
+
+    def ended(self, request: DeviceRequest) -> None:
+        """A request has ended, so the device need not wake up for it."""
+        if request.hedge_at_s == self.next_tick_at_s < math.inf:
+            self.next_tick_at_s = min((each.hedge_at_s for each in self._requests.values()), default=math.inf)
 
     def take_overdue(self, at_s: float) -> DeviceRequest | None:
         """The next request that the device should compute now. A copy of it, `request.overdue`, goes on waiting for the answer."""

@@ -1,8 +1,10 @@
-"""The state machine of a device. It has a node, and five parts for its clients' requests:
+"""The state machine of a device. It has a node, and six parts for its clients' requests:
 
     Submit --> Intake --> Observer --> Decider --> the node's pipeline --> Outcomes --> Outcome
                              ^------------ Lost ------------+
                                            Hedging ---------^  if the answer from above is overdue
+
+During an outage, a request may first stay in the WaitingRoom.
 
 With a filter or a cache, the input is inspected first. If the frame filter skips a frame, the device answers
 at once. It looks in the result cache after the decision, because the decision is part of the key.
@@ -30,6 +32,7 @@ from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.device.waiting import WaitingRoom
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
     Announced,
@@ -92,6 +95,7 @@ class DeviceMachine:
         self.observer = Observer(node, topology, self.requests, self._radio)
         self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges)
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
+        self._waiting = WaitingRoom(node, self.hedging)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -107,6 +111,8 @@ class DeviceMachine:
             out += self._act(effects, event.at_s)
             while (overdue := self.hedging.take_overdue(event.at_s)) is not None:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
+            while (waiting := self._waiting.take(event.at_s)) is not None:
+                out += self._act(self._decide(waiting, event.at_s), event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
@@ -156,6 +162,9 @@ class DeviceMachine:
             case "down", messages.Decided() as answer:
                 return self.decider.on_answer(event.peer, answer)
             case "controller", messages.Rollout() as rollout:
+                self.decider.outbox.on_answer()
+                if rollout.candidate != self.node.releases.rollout.candidate:
+                    self.decider.report_at(event.at_s)
                 return self.node.releases.on_rollout(rollout, event.at_s)
             case "down", messages.ManifestQuery() as query:
                 return [self._answer_manifest_query(event.peer, query)]
@@ -216,6 +225,7 @@ class DeviceMachine:
             return [Send(target="down", peer=event.peer, message=outcome)]
         assert assigned is not None, "a request without a model is refused"
         request = self.requests[request_id] = self.intake.accept(request_id, submit, event, assigned)
+        request.is_of_application = not client.has_episode
         self.decider.accepted()
         self.outcomes.accepted(request)
         inspection = self.intake.inspection(request)
@@ -243,6 +253,8 @@ class DeviceMachine:
             request.asked_at_s = at_s
             self.observer.routes.choose_unseen(request, at_s)
             return [Chosen(request, request.submit.decision, "client")]
+        if request.is_of_application and self.hedging.hedges and self._waiting.keep(request, at_s):
+            return []
         observation = self.observer.observe(request, self.job.view(at_s), at_s)
         self.observer.asked(observation, at_s)
         return self.decider.decide(request, observation, at_s)
@@ -307,9 +319,11 @@ class DeviceMachine:
         self.node.counters["decided_again"] += 1
         self._begin_again(request, at_s)
         backup = self.hedging.backup(task, at_s)
-        if not has_choice:
-            return by_fallback(request, backup, reason)
-        return self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), reason, backup)
+        if has_choice:
+            chosen = self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), reason, backup)
+            if not self.observer.routes.has_failed(request, chosen.decision):
+                return chosen
+        return by_fallback(request, backup, reason)
 
     def _hedge(self, request: DeviceRequest, at_s: float) -> Chosen:
         self.node.counters["overdue"] += 1
@@ -332,11 +346,13 @@ class DeviceMachine:
         result = (task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
         answer = read_objects(*result) if task.wants_objects else self._read(*result)
         self.observer.routes.judge(request, task, at_s, is_valid=answer is not None)
+        cancelled = []
         if request.overdue is not None and task is request.overdue.task:
             if answer is None:  # the device goes on computing
                 self.node.pipeline.hold(request.task)
                 return []
             self.outcomes.backup_ended(request, request.overdue, at_s)
+            cancelled = self.node.scheduler.cancel(request.task)
             request = request.overdue
         if answer is None and task.unsure is not None and finished.logits is not task.unsure:
             self.node.pipeline.hold(task)
@@ -351,7 +367,7 @@ class DeviceMachine:
             return [self._answer(request, "internal", "the exit's answer has the wrong type or shape, or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
         self.intake.answered(request, answer, outputs)
-        return [self._answer(request, "ok", "", at_s, answer, outputs)]
+        return [*cancelled, self._answer(request, "ok", "", at_s, answer, outputs)]
 
     def _answer(
         self,
@@ -364,6 +380,7 @@ class DeviceMachine:
     ) -> Send:
         task = request.task
         del self.requests[task.request_id]
+        self.hedging.ended(request)
         self._used_at_s = at_s
         outcome = self.outcomes.ended(request, status, message, answer, self._next_version(request.submit), at_s)
         if task.decision is not None:
@@ -426,7 +443,7 @@ class DeviceMachine:
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
-        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, self.node.next_tick_at_s)
+        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, self._waiting.next_tick_at_s, self.node.next_tick_at_s)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: that of the question."""

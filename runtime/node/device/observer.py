@@ -58,7 +58,7 @@ class Observer:
         task = request.task
         route, routes = self.routes.choose(request, at_s)
         uplink = route.uplink
-        if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
+        if job is not None and job.outstanding_bytes:  # the bytes of a late update count in full already
             uplink = msgspec.structs.replace(uplink, overdue_s=0.0)
         own = self._node.own_telemetry(at_s)
         device = node_view(own, sum(other.computes_on[0] for other in self._requests.values()), own.time_factor, self._own_cores)
@@ -122,7 +122,7 @@ class Observer:
         lag_s = link_estimate.lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
         same_route = [other for other in self._requests.values() if other.above_s and other.task.route == request.task.route]
         wait_s = 0.0
-        for index, backlog_s in enumerate(expect_backlogs(up, request, same_route)):
+        for index, backlog_s in enumerate(expect_backlogs(up, request, same_route, at_s)):
             if request.above_s[index]:
                 own_s = sum(other.above_s[index] for other in same_route if other is not request)
                 before_s = needed_s - sum(computing_s[index:])  # until it is there, and for the last answer to come back

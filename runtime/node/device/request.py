@@ -43,6 +43,8 @@ class DeviceRequest:
     stream: StreamName | None = None
     """Set if the input is a frame of a stream."""
     filter_result: FilterResult | None = None
+    is_of_application: bool = False
+    """False for the requests of episodes."""
 
     origin: DecisionOrigin | None = None
     """None if the client decides."""
@@ -76,12 +78,12 @@ class DeviceRequest:
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
 
 
-def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable[DeviceRequest]) -> list[float]:
+def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable[DeviceRequest], at_s: float) -> list[float]:
     """The backlogs that a request will find on the edge and the cloud of a route, in seconds.
 
     Each is the last report, plus the device's other requests that this report cannot contain. Policies, admission and hedging use them.
     """
-    reports = up.list_backlogs()
+    reports = up.list_backlogs(at_s)
     backlogs_s = [backlog_s for backlog_s, _ in reports]
     for other in unfinished:
         if other is not request and other.task.route in (None, up.name):

@@ -35,7 +35,7 @@ class Routes:
         self._node = node
         self._topology = topology
         self._requests = requests
-        self._chooses = topology.routing_in_force != "home"
+        self._chooses = topology.routing != "home"
         self.reset()
 
     def reset(self) -> None:
@@ -77,16 +77,23 @@ class Routes:
     def exclude(self, request: DeviceRequest) -> bool:
         """Keep a request away from the server that has refused or failed it. Returns whether there is another one."""
         task = request.task
-        if (peer := self._node.peers.of(task)) is not None:
-            request.failed_on += ((peer.name, task.last_server),)
-        return task.last_server == "cloud" or bool(self._node.peers.further)
+        if (peer := self._node.peers.of(task)) is None:
+            return False
+        request.failed_on += ((peer.name, task.last_server),)
+        return _may_pass_by(peer.connection, request) or task.last_server == "cloud" or bool(self._node.peers.further)
+
+    def has_failed(self, request: DeviceRequest, decision: Decision) -> bool:
+        """Whether a decision computes on an edge that has refused or failed this request."""
+        peer = self._node.peers.of(request.task)
+        return peer is not None and decision.cuts[0] < decision.cuts[1] and (peer.name, "edge") in request.failed_on
 
     def judge(self, request: DeviceRequest, task: Task, at_s: float, *, is_valid: bool) -> None:
         """Tell the breakers of a request's answer. If the device's own is invalid too, the input was to blame and not the server."""
         peers = self._node.peers
         if task.answered_at_s and (peer := peers.of(task)) is not None:
             if is_valid:
-                peer.breakers.answered(TIERS[1 : 1 + len(task.upstream_spans)])
+                has_passed_by = task.decision is not None and task.decision.cuts[0] == task.decision.cuts[1]
+                peer.breakers.answered(TIERS[1 + has_passed_by : 1 + len(task.upstream_spans)])
             elif request.submit.decision is None:
                 peer.breakers.failed(task.last_server, at_s)
         elif not is_valid:
@@ -123,7 +130,7 @@ class Routes:
         if self._router is None:
             topology = self._topology
             name = self._node.identity.name
-            self._router = routes.new_router(topology.routing_in_force, name, topology.num_devices, request.submit.deadline_s)
+            self._router = routes.new_router(topology.routing, name, topology.num_devices, request.submit.deadline_s)
         return self._router
 
     def _route(self, peer: Peer, view: RouteView) -> routes.Route:
@@ -152,9 +159,14 @@ class Routes:
                 wan_bytes += other.wan_bytes
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
-        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
-        avoided = self._avoided(up, task, failing, at_s) + [tier for name, tier in request.failed_on if name == up.name]
-        backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values()), strict=True))
+        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.unsent_bytes(at_s)), UNKNOWN_LINK)[:2]
+        avoided = self._avoided(up, task, failing, at_s)
+        backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
+        failed = [tier for name, tier in request.failed_on if name == up.name]
+        if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # it looks too busy, but still leads to the cloud
+            backlogs_s["edge"] = 2 * request.submit.deadline_s
+        else:
+            avoided = avoided + failed
         known = {
             node.tier: replace(node, backlog_s=backlogs_s.get(node.tier, 0.0)) for node in up.telemetry(at_s) if node.tier not in avoided
         }
@@ -205,6 +217,11 @@ class Routes:
         scheduler = self._node.scheduler
         alone_s = scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
         return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
+
+
+def _may_pass_by(up: Connection, request: DeviceRequest) -> bool:
+    """Whether a request may try the cloud behind an edge that fails. Episodes do not, as in the simulators."""
+    return request.is_of_application and len(up.last_telemetry) > 1
 
 
 def cloud_time_factor(manifest: Manifest) -> float:

@@ -24,6 +24,7 @@ from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import client_of
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
@@ -72,7 +73,11 @@ class ComputeWorker:
         if any(engine.manifest.pictures for engine in engines.values()):
             load_formats()
         self.done: deque[Done] = deque()
-        self._threads = [JobThread[Job, Done](f"compute-{worker}", self.perform, wake, self.done) for worker in range(num_workers)]
+        self._threads = [
+            JobThread[Job, Done](f"compute-{worker}", self._perform_submitted, wake, self.done) for worker in range(num_workers)
+        ]
+        self.cancellations: defaultdict[int, Cancellation] = defaultdict(Cancellation)
+        """Of the last job that each worker got."""
         self._stopping = threading.Event()
         self._runs = SmoothedDurations()
         self._codecs = ShortestDurations()
@@ -83,7 +88,13 @@ class ComputeWorker:
 
     def submit(self, job: Job) -> None:
         """Pass a job to the thread of its worker. The result appears in `done`."""
-        self._threads[_first(job).worker].submit(job)
+        worker = _first(job).worker
+        self.cancellations[worker] = Cancellation()
+        self._threads[worker].submit(job)
+
+    def _perform_submitted(self, job: Job) -> Done:
+        with self.cancellations[_first(job).worker]:
+            return self.perform(job)
 
     def close(self) -> None:
         """Stop after the running jobs. Safe to call twice."""
@@ -146,6 +157,8 @@ class ComputeWorker:
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
         """Each row waits for the decoding and encoding of all."""
         first = rows[0]
+        if self._meter is not None and first.start < first.stop:
+            self._meter.make_way()
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing, check_speed, measure_speed
 from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
@@ -26,9 +27,9 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 15.0, 60.0
 PAUSE_FACTOR = 100
 """The longest pause is also at least so many times the duration of a measurement."""
 NUM_FULL = 2
-"""Later measurements are single runs, because a full one occupies a small device for seconds."""
-SLOW_FACTOR, CHECK_S = 2.0, 0.4
-"""A server that is so many times slower than it once was runs the model after each such pause, while devices could use it."""
+"""Later measurements are single runs, and so are those of a node in use, because a full one occupies a small device for seconds."""
+SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
+"""A server or device in use that is so many times slower than it once was runs the model after each such pause."""
 
 
 @dataclass(slots=True)
@@ -55,7 +56,7 @@ class _Measurement(NamedTuple):
 
 
 class SpeedMeter:
-    """The speeds for the models in `engines`, which may change.  Compute threads call `add`, and the poll loop the other methods.
+    """The speeds for the models in `engines`, which may change.  Compute threads call only `make_way` and `add`.
 
     `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node without loaded models, so that only requests tell.
     """
@@ -75,12 +76,23 @@ class SpeedMeter:
         self._may_measure = may_measure and emulated is None
         self._versions: dict[str, _Version] = {}
         self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake)
+        self._check_s = DEVICE_CHECK_S if tier == "device" else CHECK_S
+        self.begin_at_s = -math.inf
+        """It measures nothing before this time."""
+        self._first, self._repeated = Cancellation(), Cancellation()
+        """For the first measurements of versions, and for the latest repeated one."""
         self._is_measuring = False
         self._computed_at_s = -math.inf
 
     def close(self) -> None:
-        """Stop after the present run."""
+        """Stop measuring."""
+        self._first.cancel()
+        self._repeated.cancel()
         self._thread.close()
+
+    def make_way(self) -> None:
+        """A request begins.  That ends a repeated measurement, because each would slow the other down."""
+        self._repeated.cancel()
 
     def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool) -> None:
         """As `SpeedEstimate.add`."""
@@ -99,15 +111,15 @@ class SpeedMeter:
     def speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
         """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
 
-        `is_needed`: whether nodes below are in use.
+        `is_needed`: whether it has clients, or nodes below are in use.
         """
         self._find_versions()
         while self._thread.done:
             self._take(self._thread.done.popleft())
-        if self._may_measure and not self._is_measuring:
-            self._start_due(at_s, may_repeat=may_repeat, is_needed=is_needed)
-        speeds = {name: self._speed(version, at_s) for name, version in self._versions.items()}
-        return {name: speed for name, speed in speeds.items() if speed is not None}
+        speeds = {name: speed for name, version in self._versions.items() if (speed := self._speed(version, at_s))}
+        if self._may_measure and not self._is_measuring and at_s >= self.begin_at_s:
+            self._start_due(speeds, at_s, may_repeat=may_repeat, is_needed=is_needed)
+        return speeds
 
     def _speed(self, version: _Version, at_s: float) -> Speed | None:
         full_variant = version.engine.manifest.full_variant
@@ -121,33 +133,30 @@ class SpeedMeter:
         for name, engine in engines.items():
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
-    def _start_due(self, at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
-        for version in self._versions.values():
-            speed = self._speed(version, at_s)
+    def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
+        for name, version in self._versions.items():
+            speed = speeds.get(name)
             is_slow = bool(is_needed and speed and version.fastest and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown)
-            version.is_check = is_slow or version.num_full >= NUM_FULL
-            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= (CHECK_S if is_slow else version.pause_s)
+            version.is_check = is_needed or version.num_full >= NUM_FULL
+            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= (self._check_s if is_slow else version.pause_s)
             if not version.pause_s or (may_repeat and is_stale):
                 self._is_measuring = True
+                self._repeated = Cancellation()
                 self._thread.submit(version)
                 return
 
     def _measure(self, version: _Version) -> _Measurement:
-        """A repeated measurement ends as soon as a request has run beside it, because each slows the other down."""
         began_at_s = time.perf_counter()
-        is_repeated = version.pause_s > 0
-
-        def must_stop() -> bool:
-            return self._thread.stopping.is_set() or (is_repeated and self._computed_at_s >= began_at_s)
-
         speed = None
         try:
-            if version.is_check and version.fastest is not None:
-                speed = check_speed(version.engine, version.fastest, self._tier)
-            else:
-                speed = measure_speed(version.engine, must_stop, self._tier)
+            with self._repeated if version.pause_s else self._first:
+                if version.is_check and version.fastest is not None:
+                    speed = check_speed(version.engine, version.fastest, self._tier)
+                else:
+                    version.engine.preload(self._tier)
+                    speed = measure_speed(version.engine, self._tier)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
-            log.debug("%s cannot be measured on random inputs: %s", version.engine.manifest.model, exc)
+            log.debug("%s was not measured: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
 
     def _take(self, measurement: _Measurement) -> None:

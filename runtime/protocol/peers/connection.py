@@ -135,6 +135,10 @@ class Connection:
         """Least seconds until earlier payloads have left."""
         return link_estimate.until_sent_s(self.estimate, self._transfers, at_s)
 
+    def overdue_s(self, at_s: float) -> float:
+        """How late the acknowledgement of the oldest payload is."""
+        return link_estimate.overdue_s(self.estimate, self._transfers, at_s)
+
     def count_job(self, payload: Payload, at_s: float) -> None:
         """A request wants to use a link that several devices share."""
         sending_s = (num_bytes(payload.frames) + HEADER_BYTES) / self.estimate.rate_bytes_per_s
@@ -304,6 +308,10 @@ class Connection:
         """Bytes on the link that are not yet acknowledged."""
         return sum(transfer.num_bytes for transfer in self._transfers)
 
+    def unsent_bytes(self, at_s: float) -> float:
+        """Those of them that have probably not left."""
+        return link_estimate.unsent_bytes(self.estimate, self._transfers, at_s)
+
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Size of the payload; 0 after its acknowledgement."""
         transfer = self._on_the_way.get(transfer_id)
@@ -355,12 +363,12 @@ class Connection:
         """Whether the node has reported that it is the cloud."""
         return bool(self._nodes) and self._nodes[0].tier == "cloud"
 
-    def list_backlogs(self) -> list[tuple[float, float]]:
-        """For edge and cloud: the reported backlog, and the time until which it contains the acknowledged requests."""
+    def list_backlogs(self, at_s: float) -> list[tuple[float, float]]:
+        """For edge and cloud: what is left of the reported backlog, and the time until which it contains the acknowledged requests."""
         reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
-        if reports and self._acknowledged is not None:
-            backlog_s, _, acknowledged_at_s = self._acknowledged
-            reports[self._nodes[0].tier] = backlog_s, acknowledged_at_s
+        if reports:
+            backlog_s, _, reported_at_s = self._acknowledged or (self._nodes[0].backlog_s, 0, self._pong_at_s)
+            reports[self._nodes[0].tier] = contention.drain_backlog(backlog_s, at_s - reported_at_s, self.others_load), reported_at_s
         return [reports.get(tier, (0.0, math.inf)) for tier in TIERS[1:]]
 
     @property
@@ -379,7 +387,7 @@ class Connection:
             delay_s=self.estimate.delay_s,
             outstanding_bytes=outstanding_bytes,
             age_s=link_estimate.age_s(self.estimate, at_s),
-            overdue_s=link_estimate.overdue_s(self.estimate, self._transfers, at_s),
+            overdue_s=self.overdue_s(at_s),
             mean_jobs=contention.mean_jobs(self._jobs, at_s),
             answer_bytes=self.estimate.answer_bytes,
             answer_s=link_estimate.recent_answer_s(self.estimate, at_s),

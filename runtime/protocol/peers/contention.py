@@ -90,5 +90,10 @@ def contention_of(
     )
 
 
+def drain_backlog(backlog_s: float, age_s: float, others_load: float) -> float:
+    """What is left of a reported backlog. The server has worked since, and others have replaced `others_load` of that work."""
+    return max(0.0, backlog_s - age_s * max(0.0, 1 - others_load))
+
+
 def _left(jobs: RecentJobs, at_s: float) -> float:
     return math.exp(min(0.0, jobs.at_s - at_s) / jobs.memory_s)

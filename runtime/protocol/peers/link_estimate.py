@@ -183,9 +183,13 @@ def recent_answer_s(link: LinkEstimate, at_s: float) -> float:
 def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     """Least seconds to send a payload; 0 without a recent acknowledgement.
 
-    They are those of the last payload if that was smaller, because small ones seem to be slow.
+    Small payloads seem to be slow. So for a larger one than the last, a round trip and the jitter count only once.
     """
-    return min(num_bytes / link.last_bytes, 1.0) * link.last_s if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
+    if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
+        return 0.0
+    share = num_bytes / link.last_bytes
+    growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S) if link.last_bytes > 2 * PROBE_BYTES else 0.0
+    return min(share, 1.0) * link.last_s + max(share - 1.0, 0.0) * growing_s
 
 
 def until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
@@ -213,6 +217,16 @@ def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float
     """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave."""
     left_s = max(0.0, expires_at_s - at_s - until_acknowledged_s(link, transfers, num_bytes, at_s))
     return left_s - lag_s(link, left_s, at_s)
+
+
+def unsent_bytes(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+    """The bytes of these payloads that have probably not left. If the oldest is overdue by more than jitter, it counts in full."""
+    num_bytes = sent_bytes = 0.0
+    for transfer in transfers:
+        if not num_bytes and overdue_s(link, transfers, at_s) < JITTER_S:
+            sent_bytes = min(transfer.num_bytes, (at_s - max(transfer.sent_at_s, link.busy_until_s)) * link.rate_bytes_per_s)
+        num_bytes += transfer.num_bytes
+    return num_bytes - sent_bytes
 
 
 def overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:

@@ -13,7 +13,7 @@ from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
 from drlctl.runtime.protocol.admission import Pace
-from drlctl.runtime.protocol.events import Run, RunBatch
+from drlctl.runtime.protocol.events import CancelRun, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModel, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peers
@@ -73,6 +73,11 @@ class Scheduler:
             key=self._batch_key(manifest, run),
         )
 
+    def would_admit(self, task: Task, decision: Decision, at_s: float) -> bool:
+        """Whether admission control expects this node's stages to end in time."""
+        lane = self._identity.tenancy.lane(task.tenant)
+        return self._queue.refuse_if_late(lane, self.expected_s(task.hosted, decision), task.expires_at_s, at_s) is None
+
     def count_passing(self, task: Task, at_s: float) -> Refusal | None:
         """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
         return self._queue.count_passing(self._identity.tenancy.lane(task.tenant), at_s)
@@ -112,6 +117,13 @@ class Scheduler:
             started_at_s, expected_s = self._queue.running[worker]
             self.pace.add(at_s - started_at_s, expected_s, at_s)
         self._queue.finished(worker)
+
+    def cancel(self, task: Task) -> list[CancelRun]:
+        """Stop computing a task whose answer nobody needs. A batch goes on, and so does any job on an emulated or simulated tier."""
+        if task.state != "computing" or task.rows > 1 or self._identity.has_fixed_times:
+            return []
+        del self._started[task.worker]  # its duration tells nothing
+        return [CancelRun(task.worker)]
 
     def assume(self, speeds: Collection[Speed]) -> None:
         """The node has these speeds for its models. Their mean is the pace while it has not computed lately."""

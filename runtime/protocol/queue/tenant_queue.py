@@ -204,9 +204,9 @@ class TenantQueue:
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
             return _over_quota(tenant, retry_after_s)
-        return self._late(tenant, expected_s, due_at_s, at_s) if self._admission else None
+        return self.refuse_if_late(tenant, expected_s, due_at_s, at_s) if self._admission else None
 
-    def _late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+    def refuse_if_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
         """Admission control (runtime/protocol/admission.py)."""
         objective_s = self._tenants[tenant].deadline_s
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
@@ -242,7 +242,8 @@ class TenantQueue:
             return 0.0
         overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
         pace = max(self._pace.expected(at_s), min(overruns, default=0.0))
-        rests_s = [max(0.0, pace * expected_s - (at_s - started_at_s)) for started_at_s, expected_s in self.running.values()]
+        cautious = pace * (1 + self._pace.deviation)
+        rests_s = [max(0.0, cautious * expected_s - (at_s - started_at_s)) for started_at_s, expected_s in self.running.values()]
         ahead_s *= pace * self._find_batched_share()
         if num_idle:  # jobs are about to start there
             rests_s.append(ahead_s / num_waiting)

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, DecisionOrigin, Ended, Outcome
+from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, DecisionOrigin, DeviceReport, Ended, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 
-REPORT_PERIOD_S = 0.25
+REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
+"""Time between two reports, and while there is a candidate. Each report costs a device as much as a decision."""
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
+MAX_HELD, MAX_AT_ONCE = 256, 4
+"""Reports that a device holds while its controller is away, and how many of those it then sends at once."""
+ANSWER_S = 0.9
+"""The controller is away if it has not answered a report for this time."""
 
 
 class _Waiting(NamedTuple):
@@ -35,7 +43,9 @@ class Feedback:
         if len(self._waiting) >= MAX_ENDED:
             self.due_at_s = 0.0
 
-    def take(self, at_s: float, *, is_idle: bool) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+    def take(
+        self, at_s: float, period_s: float = REPORT_PERIOD_S, *, is_idle: bool
+    ) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
         """The requests of the next report, and their origins."""
         ended: list[Ended] = []
         origins: list[DecisionOrigin] = []
@@ -46,14 +56,43 @@ class Feedback:
                 break
             ended.append(one.ended)
             if one.origin is not None:
-                origins.append(msgspec.structs.replace(one.origin, age_s=min(at_s - one.observed_at_s, MAX_AMOUNT)))
+                origins.append(replace(one.origin, age_s=min(at_s - one.observed_at_s, MAX_AMOUNT)))
         del self._waiting[: len(ended)]
-        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if is_idle else at_s + REPORT_PERIOD_S
+        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if is_idle else at_s + period_s
         return tuple(ended), tuple(origins)
 
     def is_due(self, at_s: float) -> bool:
         """Whether the period has passed, or a report is full."""
         return at_s >= self.due_at_s or len(self._waiting) >= MAX_ENDED
+
+
+class Outbox:
+    """Holds back the requests of reports while the controller is away. Else its counts and records would lack the worst moments."""
+
+    def __init__(self) -> None:
+        self._held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
+        self._asked_at_s = math.inf
+        """When the first unanswered report was sent."""
+
+    def on_answer(self) -> None:
+        """The controller has answered."""
+        self._asked_at_s = math.inf
+
+    def on_closed(self) -> None:
+        """The connection has ended."""
+        self._asked_at_s = -math.inf
+
+    def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
+        """The messages for a new report. All have its state of the device, and no request is sent twice."""
+        self._asked_at_s = min(self._asked_at_s, at_s)
+        if report.ended:
+            self._held.append((at_s, report))
+        reports: list[DeviceReport] = []
+        while self._held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
+            made_at_s, held = self._held.popleft()
+            origins = tuple(replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins)
+            reports.append(replace(report, ended=held.ended, origins=origins))
+        return reports or [replace(report, ended=(), origins=())]
 
 
 def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:

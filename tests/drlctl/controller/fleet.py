@@ -12,7 +12,7 @@ import msgspec
 from drlctl.controller.trial import Trial, TrialState, Verdict
 from drlctl.runtime.messages import TrialTurn
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S
+from drlctl.runtime.protocol.reports.feedback import ROLLOUT_PERIOD_S
 
 USUAL_COST, MISS_COST = 0.3, 4.0
 
@@ -65,7 +65,7 @@ def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[V
     named = {f"device {number}": (device, random.Random(f"{seed} {number}")) for number, device in enumerate(devices)}
     offset_s = 0.0
     for step in range(1, 100_000):
-        now_s = step * REPORT_PERIOD_S
+        now_s = step * ROLLOUT_PERIOD_S
         for name, (device, draw) in named.items():
             device(trial, name, now_s, draw)
             trial.advance(named, now_s + offset_s)

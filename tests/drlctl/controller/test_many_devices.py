@@ -22,7 +22,7 @@ from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import status_of
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, PolicyView, ReleaseView
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
+from drlctl.runtime.protocol.reports.feedback import ROLLOUT_PERIOD_S, ended_of
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.drlctl.world import device_of, released, rule_bundle, supervised
@@ -94,7 +94,7 @@ def test_many_devices_have_equal_turns_however_much_one_reports() -> None:
     turns = Counter[int]()
     for step in range(16):
         for number in [*range(TURNS_PER_S), *[0] * 50]:
-            device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * REPORT_PERIOD_S)
+            device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * ROLLOUT_PERIOD_S)
             turns[number] += devices.take_turn(device) and step >= 8
     assert set(turns.values()) == {2}
 

@@ -1,15 +1,19 @@
-"""Tests of the pauses between restarts."""
+"""Tests of the order of starts, and of the pauses between restarts."""
 
 from __future__ import annotations
 
 import itertools
+import sys
+from pathlib import Path
 from typing import cast
 
+import psutil
 import pytest
 
+from drlctl.operate import services
 from drlctl.operate.restarts import LONGEST_PAUSE_S, STEADY_S, Restarter
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.node.launch import Process
+from drlctl.runtime.host.child import Process
 
 
 class Unsteady:
@@ -70,3 +74,22 @@ def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Res
     unsteady.alive = False
     restarts.check()
     assert unsteady.alive
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_known_node_starts_before_the_site_is_prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removed: bool) -> None:
+    code = """import os, sys; open(sys.argv[1], "x").write(str(os.getpid())); print('{"ready": true}', flush=True); sys.stdin.read()"""
+    monkeypatch.setattr(services.Unit, "command", property(lambda unit: [sys.executable, "-c", code, str(tmp_path / unit.name)]))
+    monkeypatch.setattr(services, "HEAD_START_S", 60.0)
+    node = services.node_unit(tmp_path)
+    units = [services.controller_unit(tmp_path), *[node] * (not is_removed)]
+
+    def prepare() -> list[services.Unit]:
+        assert [path.name for path in tmp_path.iterdir()] == ["node"]
+        return units
+
+    running: list[str] = []
+    find = (path.name for path in (tmp_path / "controller", tmp_path / "node") if psutil.pid_exists(int(path.read_text())))
+    monkeypatch.setattr(services, "keep_running", lambda *_: running.extend(find))
+    services.run_units(prepare, lambda: None, node)
+    assert running == [unit.name for unit in units]

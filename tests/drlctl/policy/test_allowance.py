@@ -12,7 +12,6 @@ from typer.testing import CliRunner
 from drlctl.cli import app
 from drlctl.envs.cost.model import allowed_decisions
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.operate import founding
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import generalist_for, make_general_policy
@@ -155,7 +154,7 @@ def test_no_frame_is_skipped_and_no_answer_reused_by_default() -> None:
 
 @pytest.mark.usefixtures("digits_model")
 def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(founding, "run_first_machine", lambda *_: None)
+    monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     releases = ReleaseFolder(tmp_path)
     changes = [("max_changed_answers=0", {"fp32"}), ('allow_lossy=["int8"]', {"fp32", "int8"})]

@@ -42,8 +42,8 @@ def test_a_stall_and_a_few_requests_change_nothing() -> None:
     assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([5.0] * 4) == MEASURED
 
 
-@pytest.mark.parametrize(("slowdowns", "expected"), [([10.0] * 30 + [40.0, 35.0], 35.0), ([90.0] * 30 + [20.0, 18.0], 20.0)])
-def test_a_sudden_change_counts_after_two_long_requests(slowdowns: list[float], expected: float) -> None:
+@pytest.mark.parametrize(("slowdowns", "expected"), [([10.0] * 30 + [40.0, 35.0], 35.0), ([90.0] * 30 + [20.0], 20.0)])
+def test_a_sudden_slowdown_counts_after_two_requests_and_a_recovery_after_one(slowdowns: list[float], expected: float) -> None:
     assert after(slowdowns).slowdown == pytest.approx(expected)
 
 
@@ -84,7 +84,7 @@ def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path,
         return number * manifest.reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
 
     monkeypatch.setattr("drlctl.runtime.inference.speed.timeit", time_stage)
-    speed = measure_speed(engine, lambda: False, tier)
+    speed = measure_speed(engine, tier)
     assert speed is not None
     percents = dict(speed.stage_percents)
     assert percents["fp32"] == (100,) * manifest.num_stages

@@ -47,3 +47,11 @@ def test_old_measurements_refuse_nothing() -> None:
         pace.add(0.05, 0.01, 1.0)
         assert pace.least(1.0) > 1.0
         assert pace.least(1.1 + CURRENT_S) == is_fixed
+
+
+def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_ever_was() -> None:
+    pace = Pace(is_fixed=False)
+    pace.assume(1.0)
+    pace.assume(10.0)
+    pace.add(0.05, 0.1, 1.0)
+    assert pace.expected(1.0) == pytest.approx(0.9)

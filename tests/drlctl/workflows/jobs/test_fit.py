@@ -17,8 +17,9 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import JOBS_NAME, create_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidDataset, InvalidInput, InvalidModel, PeerLost, SystemFailure
+from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord
-from drlctl.runtime.node.launch import Process, RunningNodes
+from drlctl.runtime.node.launch import RunningNodes
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.fitting import fit, how_to_go_on, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended

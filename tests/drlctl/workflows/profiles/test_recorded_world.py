@@ -60,6 +60,7 @@ def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] =
     """The world of some devices, of which the first is the usual one."""
     described = within_profile(load_scenario("local", settings=settings), REFERENCE)
     devices = [Timeline(requests) for requests in recorded]
+    devices[0].leave_out_slow_edges(REFERENCE.host_full_model_s, 0.5)
     topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
     scenario = replace(described, topology=topology, workload=replay_arrivals(described.workload, devices, folder))
     return Pair(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
@@ -97,11 +98,12 @@ def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> Non
     assert draw_gaps_s(measure(tmp_path, requests)) == pytest.approx(0.2)
 
 
-@pytest.mark.parametrize("are_reports_lost", [False, True])
-def test_an_outage_is_in_the_trace(tmp_path: Path, are_reports_lost: bool) -> None:
-    during = [] if are_reports_lost else requests_at(STEADY_S[100:150], has_edge=False)
-    after = [replace(one, cut_off_s=10.0) for one in requests_at(STEADY_S[150:])]
-    world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + after)
+@pytest.mark.parametrize("cause", ["lost", "stalled", "slow"])
+def test_an_outage_is_in_the_trace(tmp_path: Path, cause: str) -> None:
+    during = requests_at(STEADY_S[100:150], has_edge=cause != "lost", uplink__overdue_s=0.3 * (cause == "stalled"))
+    if cause == "slow":
+        during = [replace(one, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 10.0),)))}) for one in during]
+    world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + requests_at(STEADY_S[150:]))
     assert find_outage_share(world.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
     assert draw_gaps_s(world) == pytest.approx(0.2)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status, Work
 from drlctl.runtime.node.device.hedging import backup_decisions, choose_backup, hedge_at_s
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Run
+from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
 
 TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
@@ -61,6 +61,14 @@ def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None
     assert not sent(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])), "down")
     assert not device.requests
     assert device.node.pipeline.usage.of("").num_requests == 0
+
+
+def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
+    device, run = overdue()
+    assert CancelRun(run.worker) in result(device, HEDGE_AT_S + 0.002)
+    device.handle(replace(computed(run.request_id, HEDGE_AT_S, HEDGE_AT_S + 0.003, []), error="stopped"))
+    assert device.node.scheduler.pace.last == 1
+    assert runs(device.handle(submit(2, 1.4, ON_DEVICE)))
 
 
 @pytest.mark.parametrize("status", ["overload", "deadline", "peer_lost", "internal", None])

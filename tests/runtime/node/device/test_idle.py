@@ -85,10 +85,3 @@ def test_without_that_time_the_first_request_stays_on_the_device(idle: DeviceMac
     assert not sent(idle.handle(submit(3, 100.0, deadline_s=1.0)), "up"), "only the edge's system has answered"
     run(idle, 100.0, 100.05)
     assert sent(idle.handle(submit(2, 100.05, deadline_s=1.0)), "up"), "the edge has answered"
-
-
-def test_reports_add_up_the_time_without_a_server_until_the_device_is_idle() -> None:
-    device = make_device(controller=True)
-    run(device, 1.0, 10.0)
-    totals_s = [one.cut_off_s for one in run(device, 10.0, 600.0, edge_answers=False) if isinstance(one, DeviceReport)]
-    assert totals_s[-1] - totals_s[0] == pytest.approx(10.0, abs=1.0)

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Observation, Pong, Result, Span, Status
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import Instruction
+from drlctl.runtime.protocol.events import ConnectionChanged, Instruction
 from tests.runtime.node.device.test_hedging import ON_DEVICE, TO_EDGE, outcome_in
-from tests.runtime.protocol_helpers import LOGITS, computed, make_device, received, runs, sent, submit
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit
 
 
 def offload(observation: Observation) -> Decision:
@@ -41,6 +41,7 @@ def test_the_device_computes_what_the_edge_does_not_answer(status: Status | None
 def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(given: Decision | None, status: Status, at_s: float) -> None:
     device = make_device(fallback=offload)
     device.handle(submit(1, 1.0, given, deadline_s=0.2))
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=1.0, source="up"))
     assert outcome_in(answer(device, 1, status, at_s)).status == status
 
 
@@ -61,6 +62,41 @@ def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(status: Status |
         assert outcome_in(answer(device, request_id, "ok", 1.25)).status == "ok"
 
 
+def test_the_cloud_behind_a_failing_edge_answers_for_a_device_that_is_too_slow() -> None:
+    """After three failures, requests go there at once."""
+    device = make_device(fallback=lambda seen: TO_EDGE if seen.nodes[1].backlog_s < seen.deadline_s else decision((0, 0)))
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))), at_s=0.9, source="up"))
+    for request_id in range(4):
+        out = device.handle(submit(request_id, 1.0, deadline_s=0.02))
+        (work,) = sent(answer(device, request_id, None, 1.0) if request_id < 3 else out, "up")
+        assert work.decision.cuts == (0, 0)
+        result = Result(request_id=request_id, exit=1, spans=(Span(), Span()))
+        assert outcome_in(device.handle(received(result, [LOGITS], at_s=1.0, source="up"))).status == "ok"
+
+
+def make_cut_off_device(at_s: float) -> tuple[DeviceMachine, list[Instruction]]:
+    """A device that has lost its edge, and has time for only the first of two requests.  The instructions are those of the second."""
+    device = make_device(fallback=offload)
+    device.handle(ConnectionChanged(source="up", change="closed", at_s=0.9))
+    assert runs(device.handle(submit(1, at_s)))
+    return device, device.handle(submit(2, at_s, deadline_s=0.03))
+
+
+def test_a_request_waits_for_the_end_of_an_outage() -> None:
+    device, out = make_cut_off_device(1.0)
+    assert not out
+    (work,) = sent(device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=1.005, source="up")), "up")
+    assert work.budget_s == pytest.approx(0.025)
+    assert outcome_in(answer(device, 2, "ok", 1.02)).breakdown.total_s() == pytest.approx(0.02)
+
+
+def test_a_waiting_request_is_refused_before_its_deadline_and_at_once_in_a_long_outage() -> None:
+    device, _ = make_cut_off_device(1.0)
+    outcome = outcome_in(pass_time(device, 1.0, 1.1))
+    assert (outcome.status, outcome.latency_s) == ("overload", pytest.approx(0.027))
+    assert outcome_in(make_cut_off_device(40.0)[1]).status == "overload"
+
+
 def make_watched_device() -> tuple[DeviceMachine, list[Observation]]:
     seen: list[Observation] = []
     device = make_device(fallback=lambda observation: seen.append(observation) or TO_EDGE)
@@ -69,12 +105,13 @@ def make_watched_device() -> tuple[DeviceMachine, list[Observation]]:
 
 
 def test_a_request_on_its_way_counts_in_the_backlog_until_the_edge_reports_it() -> None:
+    """The edge has no other users, so it has done 0.1 s of its backlog since its report."""
     device, seen = make_watched_device()
     device.handle(submit(1, 1.0))
     device.handle(submit(2, 1.0))
     device.handle(received(Ack(request_id=1, queue=(0.1, 1)), at_s=1.01, source="up"))
     device.handle(submit(3, 1.01))
-    assert [each.nodes[1].backlog_s for each in seen] == pytest.approx([0.25, 0.25 + 0.031, 0.1 + 0.031])
+    assert [each.nodes[1].backlog_s for each in seen] == pytest.approx([0.15, 0.15 + 0.031, 0.1 + 0.031])
 
 
 def test_a_large_answer_measures_the_way_down() -> None:

@@ -63,8 +63,10 @@ def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: 
 
         def run_beside_a_request(*arguments: object) -> None:
             runs.append(arguments)
-            meter.add(engine, "fp32", Timing(0.01, 0.01), Timing(0.0, 0.0), is_alone=False)
+            meter.make_way()
+            run(*arguments)
 
+        run = Engine.run
         monkeypatch.setattr(Engine, "run", run_beside_a_request)
         meter.speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
         assert done.acquire(timeout=60)
