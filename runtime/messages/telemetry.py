@@ -133,7 +133,7 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     delay_s: NotNegative
     """Estimated one-way delay of a small message."""
     outstanding_bytes: NotNegative
-    """Bytes that decisions send over this link and that are not acknowledged yet. An observation omits those that should have left."""
+    """Bytes that decisions send over this link and that are not acknowledged yet."""
     age_s: NotNegative
     """Time since the last measurement of the rate."""
     overdue_s: NotNegative = 0.0

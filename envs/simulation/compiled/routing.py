@@ -64,9 +64,11 @@ def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
 
 
 def outstanding_bytes(world: World, index: int) -> float:
-    """Bytes that a device's decisions send over the link of a hop, and that have not left."""
+    """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged."""
     hop = world.hops[index]
-    num_bytes = link_estimate.unsent_bytes(hop.estimate, hops.transfers_of(world, index), world.env.now_s)
+    num_bytes = 0.0
+    for transfer in hops.transfers_of(world, index):
+        num_bytes += transfer.num_bytes
     place = world.devices[hop.lower].first_open
     while place != NO_REQUEST:
         other = world.requests[place]

@@ -58,7 +58,7 @@ class Observer:
         task = request.task
         route, routes = self.routes.choose(request, at_s)
         uplink = route.uplink
-        if job is not None and job.outstanding_bytes:  # the bytes of a late update count in full already
+        if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
             uplink = msgspec.structs.replace(uplink, overdue_s=0.0)
         own = self._node.own_telemetry(at_s)
         device = node_view(own, sum(other.computes_on[0] for other in self._requests.values()), own.time_factor, self._own_cores)

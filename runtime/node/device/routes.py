@@ -159,7 +159,7 @@ class Routes:
                 wan_bytes += other.wan_bytes
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
-        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.unsent_bytes(at_s)), UNKNOWN_LINK)[:2]
+        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
         avoided = self._avoided(up, task, failing, at_s)
         backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
         failed = [tier for name, tier in request.failed_on if name == up.name]

@@ -308,10 +308,6 @@ class Connection:
         """Bytes on the link that are not yet acknowledged."""
         return sum(transfer.num_bytes for transfer in self._transfers)
 
-    def unsent_bytes(self, at_s: float) -> float:
-        """Those of them that have probably not left."""
-        return link_estimate.unsent_bytes(self.estimate, self._transfers, at_s)
-
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Size of the payload; 0 after its acknowledgement."""
         transfer = self._on_the_way.get(transfer_id)

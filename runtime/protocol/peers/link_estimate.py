@@ -219,16 +219,6 @@ def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float
     return left_s - lag_s(link, left_s, at_s)
 
 
-def unsent_bytes(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
-    """The bytes of these payloads that have probably not left. If the oldest is overdue by more than jitter, it counts in full."""
-    num_bytes = sent_bytes = 0.0
-    for transfer in transfers:
-        if not num_bytes and overdue_s(link, transfers, at_s) < JITTER_S:
-            sent_bytes = min(transfer.num_bytes, (at_s - max(transfer.sent_at_s, link.busy_until_s)) * link.rate_bytes_per_s)
-        num_bytes += transfer.num_bytes
-    return num_bytes - sent_bytes
-
-
 def overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
     """How late the acknowledgement of the oldest payload is; 0 without payloads."""
     for oldest in transfers:

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.network import ScoringNetwork, Weights
@@ -93,9 +93,11 @@ def _held_out() -> HeldOut:
 
 @pytest.mark.slow
 def test_training_starts_as_the_generalist(run: Run) -> None:
-    """The first evaluation's cost is the generalist's."""
+    """The first evaluation's cost is that of the generalist's network, with the cost model of the training."""
     held_out = _held_out()
-    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(make_generalist(held_out.cost_model)).mean())
+    manifest = run.result.bundle.manifest
+    generalist = BundlePolicy(build_generalist(manifest.cost_model, manifest.provenance))
+    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(generalist).mean())
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 

@@ -218,7 +218,7 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
     device.handle(computed(2, 1.3, 1.4, [features()]))
     device.handle(start_episode(2, 1.5))
     probe_bytes = device.node.peers.up.outstanding_bytes if device.node.peers.up is not None else 0
-    assert committed_bytes(3, 1.5) == first + probe_bytes
+    assert committed_bytes(3, 1.6) == first + probe_bytes
 
 
 def test_a_repeated_id_has_its_own_decision_budget() -> None:

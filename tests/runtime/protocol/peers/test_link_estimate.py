@@ -17,7 +17,6 @@ from drlctl.runtime.protocol.peers.link_estimate import (
     on_ack,
     on_pong,
     overdue_s,
-    unsent_bytes,
     until_sent_s,
 )
 
@@ -133,12 +132,6 @@ def test_one_probe_corrects_the_rate_of_an_outage(pause_s: float) -> None:
     assert link.rate_bytes_per_s < 3000
     on_ack(link, Transfer(4096, 10.0 + pause_s), 10.0 + pause_s + 0.02 + 4096 / 500_000)
     assert link.rate_bytes_per_s == pytest.approx(500_000, rel=0.05)
-
-
-def test_a_payload_counts_less_while_it_leaves_and_in_full_when_it_is_overdue() -> None:
-    link = LinkEstimate(rate_bytes_per_s=1e5)
-    transfers = [Transfer(50_000, 1.0), Transfer(20_000, 1.1)]
-    assert [unsent_bytes(link, transfers, at_s) for at_s in (1.2, 1.52, 1.6)] == pytest.approx([50_000, 20_000, 70_000])
 
 
 def test_a_larger_payload_needs_longer_but_not_a_second_round_trip() -> None:
