@@ -23,7 +23,7 @@ class SiteRun(msgspec.Struct):
     bound: float
     played: Played
     predicted: float | None = None
-    """Percent in time by `drlctl evaluate --site`, from the records of all seeds of this row.  Only the last run has it."""
+    """Percent in time by `drlctl evaluate --site`, from this call's runs of the row.  The last run has it, if the records suffice."""
 
     def count_right(self) -> float:
         """Percent of the requests that got the untouched model's answer in time."""

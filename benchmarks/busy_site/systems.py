@@ -12,6 +12,9 @@ from pathlib import Path
 
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation
+from drlctl.controller.recorder import read_by_device
+from drlctl.site.folder import measured_dir
+from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
 
 PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
 """Machine -> the first of its ten ports, which takes HTTP."""
@@ -19,8 +22,6 @@ RIVAL_PORTS = {name: port + 100 for name, port in PORTS.items()}
 QUEUES = {"first": 9, "second": 4}
 """Requests that a plain server finishes within the deadline.  A device finishes two."""
 USUAL_ROOM = 4
-REPORTS_S = 5.0
-"""Time in which a device connects again after an outage, and sends the reports that it has held."""
 HAPROXY = """global
   nbthread 1
   maxconn 200
@@ -177,17 +178,27 @@ class DrlctlSystem:
             sys.exit(f"error: drlctl {arguments[0]} has failed; see {self._machines.work}/first.log")
         return printed
 
-    def _collect_reports(self) -> None:
+    def _collect_reports(self) -> int:
+        """Send requests until the controller has recorded one of them, and so all earlier ones.  Returns the number of records."""
+        devices = [name for name in self._joined if name.startswith("camera")]
         self._machines.network.set_link(1000, 0.001)
-        time.sleep(REPORTS_S if self._joined else 0)
+        began_at_s = time.time()
+        for name in devices:
+            self._machines.wait_until(partial(self._has_reported, name, began_at_s), f"the reports of {name}")
+        return sum(map(len, read_by_device(measured_dir(self._folder), self._model, 10_000)))
+
+    def _has_reported(self, device: str, since_s: float) -> bool:
+        wait_for_answer(self._machines, make_url(PORTS[device], self._model))
+        return any(last.device == device and last.at_s > since_s for (last,) in read_by_device(measured_dir(self._folder), self._model, 1))
 
     def forget_requests(self) -> None:
         self._collect_reports()
-        shutil.rmtree(self._folder / "measured", ignore_errors=True)
+        shutil.rmtree(measured_dir(self._folder), ignore_errors=True)
 
-    def predict(self) -> float:
-        """The percent of the recorded requests that `drlctl evaluate --site` expects in time."""
-        self._collect_reports()
+    def predict(self) -> float | None:
+        """The percent of the recorded requests that `drlctl evaluate --site` expects in time; None if they are too few."""
+        if self._collect_reports() < FEWEST_REQUESTS:
+            return None
         summary = json.loads(self.run("evaluate", "--site", "--simulated", "--policy", "learned", "--episodes", 30, "--json"))
         return 100 * (1 - float(summary["policies"]["learned"]["miss_fraction"]))
 

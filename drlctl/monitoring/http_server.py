@@ -55,6 +55,7 @@ class HttpServer:
             log_config=None,
             access_log=False,
             proxy_headers=False,
+            server_header=False,
             timeout_graceful_shutdown=1,
             backlog=MAX_CONNECTIONS // 4,  # asyncio accepts so many before it closes any
         )

@@ -1,4 +1,4 @@
-"""Units of systemd that start a machine's processes at boot, as the present user and in a sandbox."""
+"""A machine's processes: as children of a command, or as units of systemd that start at boot, as the present user and in a sandbox."""
 
 from __future__ import annotations
 

@@ -192,11 +192,11 @@ def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile
 
 
 def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
-    """The mean, which decides how much a machine can answer.  A request that took over three times the median has met a stall."""
+    """The mean without the lowest and the highest sixth.  Unlike the median, it counts pauses that hit every third request."""
     if len(ratios) < FEWEST_SAMPLES:
         return otherwise
-    highest = 3 * statistics.median(ratios)
-    return statistics.fmean(ratio for ratio in ratios if ratio <= highest)
+    left_out = len(ratios) // 6
+    return statistics.fmean(sorted(ratios)[left_out:-left_out])
 
 
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:

@@ -69,7 +69,7 @@ class WrongProvider(SystemFailure):
 
 
 class Cancellation:
-    """With it, another thread ends the runs in a `with` block after their present operator. They then raise an error."""
+    """Lets another thread stop the ONNX Runtime runs of a `with` block. A stopped run raises an error after its present operator."""
 
     def __init__(self) -> None:
         self._options = ort.RunOptions()

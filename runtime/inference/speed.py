@@ -36,7 +36,7 @@ LARGE_CHANGE = 1.5
 """One that differs by this factor is reported at once."""
 SUDDEN_RUNS, SUDDEN_S = 2, 0.25
 """Older requests do not count if so many in a row, which took so long together, all differ from them by LARGE_CHANGE.
-One is enough if it was twice as fast, and saved that time."""
+A single request shows a recovery if it was twice as fast as the older ones, and faster by SUDDEN_S."""
 
 
 class Timing(NamedTuple):

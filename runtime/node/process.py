@@ -358,6 +358,7 @@ def run_node(
         sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
         sys.stdout.flush()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
         node.run()
     gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second

@@ -61,7 +61,7 @@ class Pace:
         self.deviation = 0.0
         """Mean deviation of the computations from the average, as a share of it. A wait has this reserve for the running job."""
         self._fastest = math.inf
-        """Of the usual paces so far."""
+        """The lowest value that `usual` has had."""
         self._measured_at_s = -math.inf
         self.usual = 1.0
         """The pace without a recent computation."""

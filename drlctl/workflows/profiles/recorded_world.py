@@ -9,7 +9,7 @@ import hashlib
 import math
 import re
 import shutil
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from statistics import median, median_low
@@ -62,22 +62,24 @@ class Timeline:
         self.requests = [requests[index] for index in at_s.argsort()]
         self.gaps_s = np.diff(np.sort(at_s)).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
-        self._useless_slowdown = math.inf
+        self._too_slow: dict[str, float] = {}
+        """Name of an edge -> the slowdown from which it counts as unreachable."""
 
     def leave_out_slow_edges(self, reference_s: float, deadline_s: float) -> None:
         """Count an edge as unreachable while it is twice as slow as usual, and needs over half of the deadline for the full model.
 
         Simulated machines have constant speeds, so an outage is the nearest thing that they can replay.
         """
-        self._useless_slowdown = max(2 * self.find_slowdown("edge"), deadline_s / 2 / reference_s)
+        by_edge = defaultdict(list)
+        for request in self.requests:
+            for route in _list_routes(request):
+                by_edge[route.name].append(_find_edge_slowdown(request, route))
+        self._too_slow = {name: max(2 * median(slowdowns), deadline_s / 2 / reference_s) for name, slowdowns in by_edge.items()}
 
     def list_working(self, request: Recorded) -> list[RouteView]:
         """The routes that could have answered this request."""
-        slowdown = request.speeds["edge"].speed.slowdown if "edge" in request.speeds else 0.0
-        routes = _list_routes(request)
-        return [
-            route for route in routes if route.uplink.overdue_s < STALL_S and slowdown * route.edge.time_factor < self._useless_slowdown
-        ]
+        answering = (route for route in _list_routes(request) if route.uplink.overdue_s < STALL_S)
+        return [route for route in answering if _find_edge_slowdown(request, route) < self._too_slow.get(route.name, math.inf)]
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""
@@ -136,6 +138,11 @@ def _list_routes(request: Recorded) -> list[RouteView]:
     seen = request.observation
     chosen = RouteView(name=seen.route, edge=seen.nodes[1], cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1])
     return [route for route in (chosen, *seen.routes) if route.edge.reachable]
+
+
+def _find_edge_slowdown(request: Recorded, route: RouteView) -> float:
+    """0 if the request's report had no speed of an edge."""
+    return request.speeds["edge"].speed.slowdown * route.edge.time_factor if "edge" in request.speeds else 0.0
 
 
 def trace_uplink(devices: Sequence[Timeline], servers: Collection[str] = ()) -> RecordedLink | None:

@@ -1,6 +1,6 @@
 """The profile of a model on a site: its reference, at the speeds that the nodes have reported, corrected by one device's requests.
 
-Any device can report anything, so each figure is a median, or a mean in which outliers count less.
+Any device can report anything, so each figure is a median or a trimmed mean.
 """
 
 from __future__ import annotations

@@ -63,14 +63,6 @@ LEVELS = (
     Level(key="6", name="all on-device", training="device", inference="device"),
 )
 
-_UPWARDS: tuple[Place, ...] = ("cloud", "cloud-edge", "in-edge", "device")
-
-
-def goes_back(before: str, after: str) -> bool:
-    """Whether inference is further from the device at the level `after` than at `before`; False for unknown keys."""
-    order = {level.key: _UPWARDS.index(level.inference) for level in LEVELS}
-    return before in order and after in order and order[after] < order[before]
-
 
 def training_jobs(base: FitJob) -> dict[Place, FitJob]:
     """A training job for each place, with the same network, data and number of local steps.

@@ -28,6 +28,7 @@ from drlctl.runtime.messages import (
     Outcome,
     PolicyView,
     Reason,
+    Rollout,
     client_of,
 )
 from drlctl.runtime.messages.feedback import MAX_DRIFTS
@@ -197,6 +198,12 @@ class Decider:
                 self.report_at(event.at_s)
             else:
                 self.outbox.on_closed()
+
+    def on_rollout(self, rollout: Rollout, at_s: float) -> None:
+        """The controller has answered. The next report comes soon if requests were held back, or if the candidate has changed."""
+        self.outbox.on_answer()
+        if self.outbox.held or rollout.candidate != self._node.releases.rollout.candidate:
+            self.report_at(at_s + ROLLOUT_PERIOD_S)
 
     def report_at(self, at_s: float) -> None:
         """Make the next report due."""

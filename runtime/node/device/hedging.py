@@ -104,7 +104,7 @@ class Hedging:
         return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
     def would_admit(self, task: Task, at_s: float) -> bool:
-        """The same without the reserve of a backup."""
+        """Whether the device's queue would accept the request with its fastest allowed decision."""
         return self._node.scheduler.would_admit(task, self._backups_of(task.hosted)[-1], at_s)
 
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:

@@ -95,7 +95,7 @@ class DeviceMachine:
         self.observer = Observer(node, topology, self.requests, self._radio)
         self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges)
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
-        self._waiting = WaitingRoom(node, self.hedging)
+        self._waiting = WaitingRoom(node, self.requests, self.hedging)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -162,9 +162,7 @@ class DeviceMachine:
             case "down", messages.Decided() as answer:
                 return self.decider.on_answer(event.peer, answer)
             case "controller", messages.Rollout() as rollout:
-                self.decider.outbox.on_answer()
-                if rollout.candidate != self.node.releases.rollout.candidate:
-                    self.decider.report_at(event.at_s)
+                self.decider.on_rollout(rollout, event.at_s)
                 return self.node.releases.on_rollout(rollout, event.at_s)
             case "down", messages.ManifestQuery() as query:
                 return [self._answer_manifest_query(event.peer, query)]

@@ -53,6 +53,7 @@ class Routes:
             task.route = peers[0].name if self._chooses and peers else None
             return views[0] if views else NO_ROUTE, ()
         reachable = [index for index, view in enumerate(views) if view.edge.reachable]
+        reachable = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
         working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
         router = self._router_for(request)
         known = {index: self._route(peers[index], views[index]) for index in working}
@@ -163,7 +164,7 @@ class Routes:
         avoided = self._avoided(up, task, failing, at_s)
         backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
         failed = [tier for name, tier in request.failed_on if name == up.name]
-        if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # it looks too busy, but still leads to the cloud
+        if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # the edge is shown as full, so its cloud stays allowed
             backlogs_s["edge"] = 2 * request.submit.deadline_s
         else:
             avoided = avoided + failed

@@ -77,7 +77,7 @@ class ComputeWorker:
             JobThread[Job, Done](f"compute-{worker}", self._perform_submitted, wake, self.done) for worker in range(num_workers)
         ]
         self.cancellations: defaultdict[int, Cancellation] = defaultdict(Cancellation)
-        """Of the last job that each worker got."""
+        """Worker -> the cancellation of its latest job."""
         self._stopping = threading.Event()
         self._runs = SmoothedDurations()
         self._codecs = ShortestDurations()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation
@@ -155,6 +156,8 @@ class SpeedMeter:
                 else:
                     version.engine.preload(self._tier)
                     speed = measure_speed(version.engine, self._tier)
+        except UnknownModel as exc:
+            log.warning("a part of the model cannot be loaded: %s", exc)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
             log.debug("%s was not measured: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())

@@ -183,7 +183,7 @@ def recent_answer_s(link: LinkEstimate, at_s: float) -> float:
 def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     """Least seconds to send a payload; 0 without a recent acknowledgement.
 
-    Small payloads seem to be slow. So for a larger one than the last, a round trip and the jitter count only once.
+    It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
     """
     if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
         return 0.0

@@ -204,13 +204,13 @@ class TenantQueue:
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
             return _over_quota(tenant, retry_after_s)
-        return self.refuse_if_late(tenant, expected_s, due_at_s, at_s) if self._admission else None
+        return self.refuse_if_late(tenant, expected_s, due_at_s, at_s)
 
     def refuse_if_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
         """Admission control (runtime/protocol/admission.py)."""
         objective_s = self._tenants[tenant].deadline_s
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
-        if left_s == math.inf:
+        if left_s == math.inf or not self._admission:
             return None
         needed_s = self._pace.least(at_s) * expected_s
         return refusal_if_late(self.expected_wait_s(tenant, at_s), needed_s, left_s)

@@ -15,7 +15,7 @@ from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
-"""Time between two reports, and while there is a candidate. Each report costs a device as much as a decision."""
+"""Time between two reports: usually, and during a rollout. Each report costs a device as much as a decision."""
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4
@@ -43,9 +43,7 @@ class Feedback:
         if len(self._waiting) >= MAX_ENDED:
             self.due_at_s = 0.0
 
-    def take(
-        self, at_s: float, period_s: float = REPORT_PERIOD_S, *, is_idle: bool
-    ) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+    def take(self, at_s: float, period_s: float, *, is_idle: bool) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
         """The requests of the next report, and their origins."""
         ended: list[Ended] = []
         origins: list[DecisionOrigin] = []
@@ -67,10 +65,10 @@ class Feedback:
 
 
 class Outbox:
-    """Holds back the requests of reports while the controller is away. Else its counts and records would lack the worst moments."""
+    """Keeps the reports of ended requests while the controller is away, so that its counts and records include the outage."""
 
     def __init__(self) -> None:
-        self._held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
+        self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
         self._asked_at_s = math.inf
         """When the first unanswered report was sent."""
 
@@ -83,13 +81,13 @@ class Outbox:
         self._asked_at_s = -math.inf
 
     def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
-        """The messages for a new report. All have its state of the device, and no request is sent twice."""
+        """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice."""
         self._asked_at_s = min(self._asked_at_s, at_s)
         if report.ended:
-            self._held.append((at_s, report))
+            self.held.append((at_s, report))
         reports: list[DeviceReport] = []
-        while self._held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
-            made_at_s, held = self._held.popleft()
+        while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
+            made_at_s, held = self.held.popleft()
             origins = tuple(replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins)
             reports.append(replace(report, ended=held.ended, origins=origins))
         return reports or [replace(report, ended=(), origins=())]

@@ -26,7 +26,7 @@ from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
-from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology
+from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -158,3 +158,16 @@ def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -
     sim.reset(range(8))
     seen = [sim.step(np.zeros(8, np.int64)).raw.neighbours_load for _ in range(100)]
     assert np.mean(seen[10:]) == pytest.approx(0.6, rel=0.1)
+
+
+def test_an_edge_that_is_always_slow_has_no_outage() -> None:
+    requests = requests_at(STEADY_S)
+    seen = requests[0].observation
+    weak = RouteView(
+        name="weak", edge=replace(seen.nodes[1], time_factor=20.0), cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1]
+    )
+    device = Timeline([replace(one, observation=replace(seen, routes=(weak,))) for one in requests])
+    device.leave_out_slow_edges(REFERENCE.host_full_model_s, 0.5)
+    link = trace_uplink([device], ["weak"])
+    assert link is not None
+    assert link.outage_share == 0

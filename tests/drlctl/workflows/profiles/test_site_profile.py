@@ -111,3 +111,9 @@ def test_a_codec_loses_the_answers_that_the_evidence_says(digits_model: Path, tm
     write_manifest(replace(load_manifest(model_dir), lossy_choices={"jpeg75": evidence}), model_dir)
     info = reference_profile(model_dir, ["jpeg75"]).variants["fp32"]
     assert info.codecs["jpeg75"].correct["test"][0][-1].count("1") == pytest.approx(0.75 * info.correct["test"][-1].count("1"), abs=1)
+
+
+def test_a_pause_in_every_third_request_slows_the_machine() -> None:
+    """A quota of processor time causes such pauses."""
+    profile = fit_to_requests(REFERENCE, LOCAL, [record_on_edge(0.06)] * 8 + [record_on_edge(0.3)] * 4)
+    assert profile.machines["edge"].full_model_s == pytest.approx(0.12)

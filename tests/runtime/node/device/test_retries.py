@@ -7,11 +7,12 @@ import math
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Observation, Pong, Result, Span, Status
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Instruction
 from tests.runtime.node.device.test_hedging import ON_DEVICE, TO_EDGE, outcome_in
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_identity, pass_time, received, runs, sent, submit
 
 
 def offload(observation: Observation) -> Decision:
@@ -95,6 +96,21 @@ def test_a_waiting_request_is_refused_before_its_deadline_and_at_once_in_a_long_
     outcome = outcome_in(pass_time(device, 1.0, 1.1))
     assert (outcome.status, outcome.latency_s) == ("overload", pytest.approx(0.027))
     assert outcome_in(make_cut_off_device(40.0)[1]).status == "overload"
+
+
+def test_a_short_deadline_does_not_wait_behind_a_longer_one() -> None:
+    device, _ = make_cut_off_device(1.0)
+    device.handle(submit(3, 1.0, deadline_s=0.01))
+    outcome = outcome_in(pass_time(device, 1.0, 1.012))
+    assert (outcome.request_id, outcome.status, outcome.latency_s) == (3, "overload", pytest.approx(0.009))
+
+
+def test_without_admission_control_the_device_queues_every_request_in_an_outage() -> None:
+    device = make_device(fallback=offload, identity=replace(make_identity("device"), tenancy=TenancyConfig(admission=False)))
+    device.handle(ConnectionChanged(source="up", change="closed", at_s=0.9))
+    for request_id in (1, 2):
+        device.handle(submit(request_id, 1.0, deadline_s=0.03))
+    assert device.node.scheduler.num_waiting == 1
 
 
 def make_watched_device() -> tuple[DeviceMachine, list[Observation]]:

@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
 from drlctl.runtime.protocol.events import ConnectionChanged
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, received, sent, submit, tick
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, sent, submit, tick
 
 
 def test_an_ended_request_is_reported_once_with_the_id_of_its_observation() -> None:
@@ -45,3 +45,17 @@ def test_requests_are_held_until_the_controller_answers_again(is_closed: bool, h
     device.handle(received(Rollout(), at_s=4.0, source="controller"))
     reports = sent(device.handle(tick(5.0)), "controller")
     assert [(report.ended[0].request_id, report.origins[0].age_s) for report in reports] == [(second, 5 - second) for second in held]
+
+
+def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> None:
+    device = make_device(controller=True, upstream=False)
+    device.handle(ConnectionChanged(source="controller", change="closed", at_s=0.9))
+    for second in range(1, 13, 2):
+        device.handle(submit(second, second))
+        pass_time(device, second, second + 2)
+    pass_time(device, 13.0, 70.0)
+    reports = []
+    for second in (70, 71, 72):
+        device.handle(received(Rollout(), at_s=second, source="controller"))
+        reports += sent(pass_time(device, second, second + 0.5), "controller")
+    assert sum(len(report.ended) for report in reports) == 6
