@@ -54,11 +54,12 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
         return Estimate(mean=0.0 - self.mean, low=0.0 - self.high, high=0.0 - self.low)  # 0 stays 0, not -0
 
 
-def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = ()) -> Estimate:
+def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = (), *, is_cost: bool = False) -> Estimate:
     """Mean over all requests with its 95 % interval.
 
     `series` has one float array [R_s] per seed.  A single seed counts as two, its first and its second half.
     `trainings`: for each policy that was trained several times, the mean of each training seed.
+    `is_cost`: the interval stays above zero.  That of a difference must not, even if no value of the sample is negative.
     Raises InvalidInput if there are no values, or some are not finite.
     """
     series = [np.asarray(values, dtype=np.float64) for values in series if len(values)]
@@ -67,7 +68,7 @@ def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
     sums, sizes = _sums([np.stack([values, np.ones(len(values))], axis=1) for values in series])
     mean = float(sums.sum() / sizes.sum())
     half = _half_width((sums - mean * sizes) / sizes.mean(), SKEWNESS, [means - means.mean() for means in trainings])
-    if mean > 0 and min(values.min() for values in series) >= 0:
+    if is_cost and mean > 0 and min(values.min() for values in series) >= 0:
         factor = math.exp(half / mean)
         return Estimate(mean=mean, low=mean / factor, high=mean * factor)
     return Estimate(mean=mean, low=mean - half, high=mean + half)

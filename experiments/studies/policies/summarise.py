@@ -104,7 +104,7 @@ def latency_parts(breakdown: Breakdown) -> dict[str, float]:
 
 
 def _policy(arm: Results, reference: Results | None) -> PolicySummary:
-    cost = mean_interval(arm.by_episode("cost"), [arm.by_training("cost")])
+    cost = mean_interval(arm.by_episode("cost"), [arm.by_training("cost")], is_cost=True)
     terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
     return PolicySummary(
         **measure(arm, PolicySummary),

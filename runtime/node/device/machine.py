@@ -190,7 +190,7 @@ class DeviceMachine:
                 case Finished():
                     out += self._on_finished(effect, at_s)
                 case Failed():
-                    out.append(self._answer(self.requests[effect.task.request_id], effect.status, effect.message, at_s))
+                    out += self._act(self._on_failed(effect, at_s), at_s)
                 case Lost():
                     out += self._act(self._on_lost(effect, at_s), at_s)
                 case _:
@@ -282,6 +282,18 @@ class DeviceMachine:
         if refusal is None or task.hosted.manifest.has_own_answer(decision):
             return [*tau, *pipeline.run(task, decision, at_s)]
         return [*tau, pipeline.withhold(task, refusal)]
+
+    def _on_failed(self, failed: Failed, at_s: float) -> Effects:
+        """End a request. One that has waited too long for the device goes back to its policy once, because a server may have time."""
+        task = failed.task
+        request = self.requests[task.request_id]
+        is_dropped = task.state == "queued" and request.decided_at_s < at_s < task.expires_at_s
+        if not (is_dropped and request.is_of_application and self.hedging.hedges) or request.num_losses or request.submit.decision:
+            return [self._answer(request, failed.status, failed.message, at_s)]
+        self.node.counters["decided_again"] += 1
+        self._begin_again(request, at_s)
+        self.node.pipeline.hold(task)
+        return self._decide(request, at_s)
 
     def _on_lost(self, lost: Lost, at_s: float) -> Effects:
         """A tier above, or the device's backup, gives no answer."""

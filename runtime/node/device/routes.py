@@ -161,7 +161,7 @@ class Routes:
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
         uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
-        avoided = self._avoided(up, task, failing, at_s)
+        avoided = self._avoided(up, request, failing, at_s)
         backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
         failed = [tier for name, tier in request.failed_on if name == up.name]
         if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # the edge is shown as full, so its cloud stays allowed
@@ -198,25 +198,31 @@ class Routes:
         factor = server.time_factor_to(home, task.hosted.version)
         return factor * cloud_time_factor(task.hosted.manifest) if server.tier == "cloud" else factor
 
-    def _avoided(self, up: Connection, task: Task, avoided: list[Tier], at_s: float) -> list[Tier]:
+    def _avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
         """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
 
         A tier is doubtful if it has failed lately, as those in `avoided`. After a pause all are, unless there is time to notice their loss
-        and then compute.
+        and then compute, or a hedge would.
         """
+        task = request.task
         if avoided or up.heartbeat.is_unconfirmed:
             spare_s = self._spare_s(task, at_s)
             if spare_s < 0:
                 avoided = []
             elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.patience_s(up.heartbeat, up.estimate):
-                avoided = ["edge", "cloud"]
+                avoided = avoided if self._would_hedge(up, request, at_s) else ["edge", "cloud"]
         other = up.other_version(task.model, task.hosted.version, with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
 
-    def _spare_s(self, task: Task, at_s: float) -> float:
+    def _would_hedge(self, up: Connection, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the device has time to wait for a round trip with the input, and then to compute."""
+        round_trip_s = up.sending_s(request.task.input_bytes, at_s) + 2 * up.estimate.delay_s
+        return self._topology.hedge and request.is_of_application and self._spare_s(request.task, at_s, SAFETY) > SAFETY * round_trip_s
+
+    def _spare_s(self, task: Task, at_s: float, slowdown: float = 1.0) -> float:
         """The time that would be left if the device computed the whole network now."""
         scheduler = self._node.scheduler
-        alone_s = scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
+        alone_s = slowdown * scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
         return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
 
 

@@ -50,8 +50,8 @@ def covered(pool: dict[str, np.ndarray], num_seeds: int) -> dict[str, float]:
         saving = saving_interval(greedy[drawn], cloud[drawn])
         assert saving is not None
         found = {
-            "greedy": mean_interval(greedy[drawn]),
-            "cloud": mean_interval(cloud[drawn]),
+            "greedy": mean_interval(greedy[drawn], is_cost=True),
+            "cloud": mean_interval(cloud[drawn], is_cost=True),
             "difference": mean_interval((cloud - greedy)[drawn]),
             "saving": saving,
         }
@@ -75,7 +75,7 @@ def test_training_seeds_count() -> None:
     for _ in range(NUM_EXPERIMENTS):
         episodes, trainings = rng.gamma(4, 0.25, size=200), 1 + 0.1 * rng.standard_normal(5)
         costs = np.outer(episodes, trainings)
-        estimate, careless = mean_interval(costs, [costs.mean(axis=0)]), mean_interval(costs)
+        estimate, careless = mean_interval(costs, [costs.mean(axis=0)], is_cost=True), mean_interval(costs, is_cost=True)
         hits += estimate.low <= 1 <= estimate.high
         without += careless.low <= 1 <= careless.high
     assert hits / NUM_EXPERIMENTS >= 0.93 > 0.85 > without / NUM_EXPERIMENTS
@@ -92,7 +92,7 @@ def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
     """Both have the same width if episodes and trainings are many, and matter equally."""
     rng = np.random.default_rng(0)
     costs = np.outer(rng.gamma(4, 0.25, size=2000), 1 + 0.1 * rng.standard_normal(80))
-    estimate = mean_interval(costs, [costs.mean(axis=0)])
+    estimate = mean_interval(costs, [costs.mean(axis=0)], is_cost=True)
     assert estimate.high - estimate.low == pytest.approx(np.ptp(bootstrap(costs, 4000, rng)), rel=0.08)
 
 
@@ -103,7 +103,7 @@ def test_with_few_seeds_it_holds_where_percentiles_do_not(num_episodes: int, num
     rng, hits = np.random.default_rng(0), np.zeros(2)
     for _ in range(NUM_EXPERIMENTS):
         costs = np.outer(rng.gamma(4, 0.25, size=num_episodes), 1 + spread * rng.standard_normal(num_trainings))
-        estimate, (low, high) = mean_interval(costs, [costs.mean(axis=0)]), bootstrap(costs, 300, rng)
+        estimate, (low, high) = mean_interval(costs, [costs.mean(axis=0)], is_cost=True), bootstrap(costs, 300, rng)
         hits += (estimate.low <= 1 <= estimate.high, low <= 1 <= high)
     assert hits[0] / NUM_EXPERIMENTS >= 0.93 > 0.9 > hits[1] / NUM_EXPERIMENTS
 
@@ -118,9 +118,15 @@ def test_the_interval_by_hand() -> None:
 
 def test_the_mean_is_over_requests() -> None:
     """Each request has the same weight, whatever the length of its episode."""
-    estimate = mean_interval([np.array([1.0, 2.0, 3.0]), np.array([10.0])])
+    estimate = mean_interval([np.array([1.0, 2.0, 3.0]), np.array([10.0])], is_cost=True)
     assert estimate.mean == 4.0
     assert 0 < estimate.low < 4.0 < estimate.high
+
+
+def test_one_better_request_is_no_clear_difference() -> None:
+    differences = np.eye(1, 100).reshape(5, 20)
+    assert mean_interval(differences).low < 0
+    assert mean_interval(-differences) == -mean_interval(differences)
 
 
 def test_a_constant_has_no_interval() -> None:

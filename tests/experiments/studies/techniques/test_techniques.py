@@ -167,6 +167,13 @@ def test_changes_by_hand() -> None:
     assert change.link_bytes == -0.75
 
 
+def test_a_technique_that_slows_every_request_has_an_interval() -> None:
+    off = [make_record(request_id=index, latency_s=0.1) for index in range(2)]
+    on = [make_record(request_id=index, latency_s=latency_s) for index, latency_s in enumerate((0.11, 0.2))]
+    change = change_of(results_of(off), results_of(on)).latency
+    assert change.low < 0 < change.mean < change.high
+
+
 def test_the_legend_says_what_each_is(cost_model: CostModel) -> None:
     """The legend has a line for every technique."""
     techniques = decision_techniques(make_fixed_scenario(), cost_model)

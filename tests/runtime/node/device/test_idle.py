@@ -79,9 +79,15 @@ def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_is_noticed_in_time(
     assert idle.node.counters["decided_again"] + idle.node.counters["overdue"] == 1
 
 
-def test_without_that_time_the_first_request_stays_on_the_device(idle: DeviceMachine) -> None:
-    assert runs(idle.handle(submit(1, 100.0, deadline_s=1.0)))
+def test_without_that_time_a_hedge_protects_the_first_request(idle: DeviceMachine) -> None:
+    assert sent(idle.handle(submit(1, 100.0, deadline_s=1.0)), "up")
+    run(idle, 100.0, 100.6, edge_answers=False)
+    assert idle.requests[1].task.state == "computing"
+
+
+def test_without_time_for_a_hedge_the_first_request_stays_on_the_device(idle: DeviceMachine) -> None:
+    assert runs(idle.handle(submit(1, 100.0, deadline_s=0.04)))
     idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))
-    assert not sent(idle.handle(submit(3, 100.0, deadline_s=1.0)), "up"), "only the edge's system has answered"
-    run(idle, 100.0, 100.05)
-    assert sent(idle.handle(submit(2, 100.05, deadline_s=1.0)), "up"), "the edge has answered"
+    assert not sent(idle.handle(submit(3, 100.0, deadline_s=0.07)), "up"), "only the edge's system has answered"
+    run(idle, 100.0, 100.001)
+    assert sent(idle.handle(submit(2, 100.001, deadline_s=0.1)), "up"), "the edge has answered"

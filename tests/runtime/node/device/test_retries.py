@@ -75,6 +75,20 @@ def test_the_cloud_behind_a_failing_edge_answers_for_a_device_that_is_too_slow()
         assert outcome_in(device.handle(received(result, [LOGITS], at_s=1.0, source="up"))).status == "ok"
 
 
+@pytest.mark.parametrize(
+    ("given", "then", "status"), [(None, TO_EDGE, "ok"), (None, ON_DEVICE, "deadline"), (ON_DEVICE, TO_EDGE, "overload")]
+)
+def test_a_request_that_waited_too_long_for_the_device_is_decided_again(given: Decision | None, then: Decision, status: Status) -> None:
+    """It stays on the device if its policy or its client wants that."""
+    device = make_device(fallback=lambda seen: ON_DEVICE if seen.deadline_s > 0.1 else then)
+    (run,) = runs(device.handle(submit(1, 1.0)))
+    assert not device.handle(submit(2, 1.0, given, deadline_s=0.2))
+    out = device.handle(computed(run.request_id, 1.0, 1.18, [LOGITS]))
+    out += answer(device, 2, "ok", 1.19)
+    assert {outcome.request_id: outcome.status for outcome in sent(out, "down")} == {1: "ok", 2: status}
+    assert device.node.pipeline.usage.of("").num_requests == 0
+
+
 def make_cut_off_device(at_s: float) -> tuple[DeviceMachine, list[Instruction]]:
     """A device that has lost its edge, and has time for only the first of two requests.  The instructions are those of the second."""
     device = make_device(fallback=offload)
