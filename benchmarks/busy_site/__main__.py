@@ -15,12 +15,13 @@ import itertools
 import signal
 import sys
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
-from statistics import fmean
+from statistics import median
 
 import msgspec
 
-from benchmarks.busy_site.inputs import prepare_inputs, time_model
+from benchmarks.busy_site.inputs import find_fastest_s, prepare_inputs, time_model
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
 from benchmarks.busy_site.results import SiteRun, print_table, print_verdict, read_runs
@@ -55,16 +56,26 @@ def takes_part(system: str, situation: str, given: argparse.Namespace) -> bool:
     return situation != "mobile" or given.traces is not None
 
 
-def run_systems(names: list[str], machines: Machines, share: float, given: argparse.Namespace) -> None:
+def run_systems(names: list[str], machines: Machines, given: argparse.Namespace) -> None:
     """Play the runs that the folder lacks.  The systems take turns, because a shared host changes its speed.  The last is a site."""
     work = machines.work
     site = DrlctlSystem(names[-1], machines)
 
+    @cache
+    def fit_share(row: str, seed: int) -> float:
+        """The part of a core with which the classifier takes SERVER_S now.  All systems get it for this row and seed."""
+        with machines.use_server_core():
+            host_s = median(time_model(work, "classifier", 12))
+        print(f"{row}, seed {seed}: the classifier takes {host_s * 1e3:.0f} ms on a whole core", file=sys.stderr)
+        return min(1.0, host_s / SERVER_S)
+
     def run(name: str, system: System, row: str, seed: int) -> SiteRun:
+        if machines.has_quotas:
+            machines.share = fit_share(row, seed)
         situation = SITUATIONS[row]
         rates_mbit = situation.draw_rates(given.traces, seed)
         arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(work, seed)
-        bound = compute_bound(situation, arrivals, rates_mbit, min(time_model(work, situation.model)) / share)
+        bound = compute_bound(situation, arrivals, rates_mbit, find_fastest_s(work, situation.model) / machines.share)
         return SiteRun(name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit))
 
     needs_training = names[-1] == "drlctl-trained"
@@ -97,13 +108,10 @@ def main() -> None:
     work = given.work.resolve()
     (work / "runs").mkdir(parents=True, exist_ok=True)
     prepare_inputs(work, given.photos, {name: file for name in ("classifier", "detector") if (file := getattr(given, name))})
-    host_s = fmean(time_model(work, "classifier"))
-    share = 1.0 if given.short else min(1.0, host_s / SERVER_S)
-    print(f"The classifier takes {host_s / share * 1e3:.0f} ms on the first server.  The situations are made for {SERVER_S * 1e3:.0f} ms.")
     with ExitStack() as stack:
-        machines = Machines(stack, work, None if given.short else share)
+        machines = Machines(stack, work, has_quotas=not given.short)
         for names in ([*RIVALS, "drlctl"], ["drlctl-trained"], [*LOSSY]):
-            run_systems(names, machines, share, given)
+            run_systems(names, machines, given)
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
     print("Percent of the requests with the untouched model's answer in time")
     print_table(runs, SiteRun.count_right, with_bound=True)

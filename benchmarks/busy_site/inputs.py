@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import timeit
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -71,11 +72,19 @@ def add_model(work: Path, name: str, file: Path) -> None:
     (work / f"{name}.json").write_text(json.dumps(answers))
 
 
-def time_model(work: Path, name: str) -> list[float]:
-    """Times for a small picture on one core of this host.  The folder keeps them, so that all runs have the same quotas."""
+_load_model = cache(PlainModel)
+
+
+def time_model(work: Path, name: str, num_runs: int) -> list[float]:
+    """Times for a small picture on the present core."""
+    model = _load_model(work / f"{name}.onnx")
+    picture = (work / "small" / "0.jpg").read_bytes()
+    return timeit.repeat(lambda: model.answer(picture), number=1, repeat=num_runs)
+
+
+def find_fastest_s(work: Path, name: str) -> float:
+    """The least time of a model on this host.  The folder keeps the times, so that all bounds use the same one."""
     kept = work / f"{name}.seconds"
     if not kept.exists():
-        model = PlainModel(work / f"{name}.onnx")
-        picture = (work / "small" / "0.jpg").read_bytes()
-        kept.write_text(json.dumps(timeit.repeat(lambda: model.answer(picture), number=1, repeat=200)))
-    return list(json.loads(kept.read_text()))
+        kept.write_text(json.dumps(time_model(work, name, 200)))
+    return float(min(json.loads(kept.read_text())))

@@ -32,17 +32,18 @@ def make_environment(home: Path) -> dict[str, str]:
 
 
 class Machines:
-    """Starts and signals processes.  `share`: the first server's part of a core; None for no quotas.  `stack` ends everything."""
+    """Starts and signals processes.  `stack` ends everything."""
 
-    def __init__(self, stack: ExitStack, work: Path, share: float | None) -> None:
+    def __init__(self, stack: ExitStack, work: Path, *, has_quotas: bool) -> None:
         self.work = work
-        self._share = share
-        self.has_quotas = share is not None
+        self.share = 1.0
+        """The first server's part of a core."""
+        self.has_quotas = has_quotas
         self.cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, self.cores[:1])
         self._groups: dict[str, Path] = {}
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
-        for name in SPEEDS if share else ():
+        for name in SPEEDS if has_quotas else ():
             root = CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS
             self._groups[name] = root / f"busy-site-{os.getpid()}-{name}"
             self._groups[name].mkdir()
@@ -57,12 +58,21 @@ class Machines:
     def set_quotas(self, *, in_force: bool) -> None:
         """Without quotas, machines are installed faster."""
         for name, group in self._groups.items():
-            quota_us = round(PERIOD_US * SPEEDS[name] * self._share) if self._share and in_force else PERIOD_US
+            quota_us = round(PERIOD_US * SPEEDS[name] * self.share) if in_force else PERIOD_US
             if (group / "cpu.max").exists():
                 (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
             else:
                 (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
                 (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+
+    @contextmanager
+    def use_server_core(self) -> Iterator[None]:
+        """Move this thread to the first server's core during the block."""
+        os.sched_setaffinity(0, self.cores[-1:])
+        try:
+            yield
+        finally:
+            os.sched_setaffinity(0, self.cores[:1])
 
     def start(self, name: str, *command: object, is_read: bool = False) -> subprocess.Popen[bytes]:
         """Start a process, whose output goes into the machine's log unless it `is_read`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
 import time
 import timeit
@@ -72,7 +71,7 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
 
     probes_s: list[float] = []
     changes = list(plan_changes(machines, system, situation, rates_mbit))
-    changes += [(at_s, lambda: probes_s.append(probe_core(machines.cores))) for at_s in range(int(arrivals[-1].at_s) + 1)]
+    changes += [(at_s, lambda: probes_s.append(probe_core(machines))) for at_s in range(int(arrivals[-1].at_s) + 1)]
     meter = StealMeter()
     before = psutil.net_io_counters(pernic=True)["far"]
     replies = asyncio.run(send_all(system, situation, arrivals, changes, answers))
@@ -87,13 +86,11 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
     )
 
 
-def probe_core(cores: Sequence[int]) -> float:
-    """The seconds of a matrix product on the last core."""
+def probe_core(machines: Machines) -> float:
+    """The seconds of a matrix product on the first server's core."""
     matrix = np.ones((256, 256), np.float32)
-    os.sched_setaffinity(0, cores[-1:])
-    took_s = min(timeit.repeat(lambda: matrix @ matrix, timer=time.thread_time, number=1, repeat=2))
-    os.sched_setaffinity(0, cores[:1])
-    return took_s
+    with machines.use_server_core():
+        return min(timeit.repeat(lambda: matrix @ matrix, timer=time.thread_time, number=1, repeat=2))
 
 
 def plan_changes(machines: Machines, system: System, situation: Situation, rates_mbit: Sequence[float]) -> Iterator[Change]:

@@ -14,14 +14,10 @@ if TYPE_CHECKING:
     from drlctl.runtime.messages import FitJob
     from drlctl.runtime.topology import Topology
 
-ClientsOption = Annotated[
-    int | None, typer.Option(min=1, help="Number of clients, each a device with its own data [default: the scenario's].")
-]
 RoundsOption = Annotated[int | None, typer.Option(min=1, help="Number of training rounds [default: the scenario's].")]
 TauOption = Annotated[
     str, typer.Option(help="Local steps per round: a number, or adaptive (Wang et al., JSAC 2019) [default: the scenario's].")
 ]
-DataOption = Annotated[str, typer.Option(help="Data: digits, a folder or a .npz file [default: the scenario's].")]
 JobSeedOption = Annotated[
     int | None, typer.Option(min=0, help="Seed of the first weights, the partition and the minibatches [default: the scenario's].")
 ]

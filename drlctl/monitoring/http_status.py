@@ -11,7 +11,6 @@ import base64
 import hmac
 import ipaddress
 import json
-import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache, partial
@@ -29,8 +28,6 @@ from drlctl.monitoring.http_server import HttpServer, parse_host_port
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.transport.sockets import is_local
-
-log = logging.getLogger(__name__)
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})

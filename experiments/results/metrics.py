@@ -212,8 +212,6 @@ METRICS: tuple[Metric, ...] = (
         meaning="median error of the simulated latency for the same decisions", shown_in=("techniques",),
     ),
 )  # fmt: skip
-METRIC = {metric.key: metric for metric in METRICS}
-"""The same by key."""
 
 
 def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:
