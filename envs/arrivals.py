@@ -14,18 +14,26 @@ from drlctl.runtime.errors import InvalidConfig
 
 DEVICE_HEADER = ["time_s", "device"]
 """With this first line, the second column tells whose arrival a line is.  The devices of a scenario replay these in turn."""
+ROUNDING = 1e-6
 BURST_REQUESTS = 32
 """About the number of requests over which a device averages its load."""
 
 
-def replayed_arrivals(path: str, rng: np.random.Generator, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
+def replayed_arrivals(path: str, seed: int, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
     """float64 [count]: a device's arrivals from a random line of the file on, which repeats. The whole file would have this mean rate.
 
+    For one seed, the file's devices begin equally long before their last arrivals.  So they keep the busy times that they share.
     Raises InvalidConfig for a file that cannot be read, or that has no two different times.
     """
     of_devices = _relative_gaps(path)
-    gaps = of_devices[device % len(of_devices)]
-    return np.cumsum(gaps.take(rng.integers(len(gaps)) + np.arange(count), mode="wrap")) / rate_per_s
+    turn, place = divmod(device, len(of_devices))
+    longest = max(of_devices, key=np.sum)
+    before_end = longest[np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest)) :].sum()
+    gaps = of_devices[place]
+    start = -before_end % gaps.sum()
+    first = np.searchsorted(gaps.cumsum(), start + ROUNDING)
+    times: np.ndarray = gaps[:first].sum() + gaps.take(first + np.arange(count), mode="wrap").cumsum()
+    return (times - float(start)) / rate_per_s
 
 
 def find_burst_gap(path: str) -> float:

@@ -114,10 +114,10 @@ def device_seed(seed: int, device: int) -> int:
 
 def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: int = 0) -> DrawnRequests:
     """Draw the arrivals and inputs of a device in the episode of this seed."""
-    seed = device_seed(seed, device)
-    rng = np.random.default_rng([seed & 0xFFFFFFFF, _REQUEST_SALT])
+    own_seed = device_seed(seed, device)
+    rng = np.random.default_rng([own_seed & 0xFFFFFFFF, _REQUEST_SALT])
     if config.arrivals:
-        arrival_s = replayed_arrivals(config.arrivals, rng, mean_rate_per_s(config), config.num_requests, device)
+        arrival_s = replayed_arrivals(config.arrivals, seed, mean_rate_per_s(config), config.num_requests, device)
     else:
         arrival_s = modulated_arrivals(
             rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
@@ -125,7 +125,7 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
     return DrawnRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
-        perturbed=draw_perturbed(config.inputs, seed, config.num_requests),
+        perturbed=draw_perturbed(config.inputs, own_seed, config.num_requests),
     )
 
 

@@ -62,24 +62,34 @@ class Timeline:
         self.requests = [requests[index] for index in at_s.argsort()]
         self.gaps_s = np.diff(np.sort(at_s)).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
-        self._too_slow: dict[str, float] = {}
-        """Name of an edge -> the slowdown from which it counts as unreachable."""
+        self._usual_slowdowns: dict[str, float] = {}
+        """By the name of an edge."""
+        self._reference_s = 0.0
 
-    def leave_out_slow_edges(self, reference_s: float, deadline_s: float) -> None:
-        """Count an edge as unreachable while it is twice as slow as usual, and needs over half of the deadline for the full model.
-
-        Simulated machines have constant speeds, so an outage is the nearest thing that they can replay.
-        """
+    def watch_slow_edges(self, reference_s: float) -> None:
+        """Let `list_working` show the times in which an edge was twice as slow as usual.  `reference_s`: of the full model."""
         by_edge = defaultdict(list)
         for request in self.requests:
             for route in _list_routes(request):
                 by_edge[route.name].append(_find_edge_slowdown(request, route))
-        self._too_slow = {name: max(2 * median(slowdowns), deadline_s / 2 / reference_s) for name, slowdowns in by_edge.items()}
+        self._usual_slowdowns = {name: median(slowdowns) for name, slowdowns in by_edge.items()}
+        self._reference_s = reference_s
 
     def list_working(self, request: Recorded) -> list[RouteView]:
-        """The routes that could have answered this request."""
-        answering = (route for route in _list_routes(request) if route.uplink.overdue_s < STALL_S)
-        return [route for route in answering if _find_edge_slowdown(request, route) < self._too_slow.get(route.name, math.inf)]
+        """The routes that could have answered this request.
+
+        Simulated machines have constant speeds.  So the uplink of an edge that is slower than usual passes only as many pictures as
+        the edge computes.  It is down if the edge needs over half of the deadline.
+        """
+        working = []
+        num_bytes = request.observation.file_bytes or request.observation.tensor_bytes or math.inf
+        for route in _list_routes(request):
+            slowdown = _find_edge_slowdown(request, route)
+            slow_s = slowdown * self._reference_s if slowdown > 2 * self._usual_slowdowns.get(route.name, math.inf) else 0.0
+            if route.uplink.overdue_s < STALL_S and slow_s <= request.ended.deadline_s / 2:
+                limit = num_bytes * (route.edge.cores or request.speeds["edge"].num_cores) / slow_s if slow_s else math.inf
+                working.append(replace(route, uplink=replace(route.uplink, rate_bytes_per_s=min(route.uplink.rate_bytes_per_s, limit))))
+        return working
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""

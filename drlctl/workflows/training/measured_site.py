@@ -140,7 +140,7 @@ def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = 
     if devices := _choose_devices(devices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
         for device in devices:
-            device.leave_out_slow_edges(reference.host_full_model_s, scenario.workload.deadline_s)
+            device.watch_slow_edges(reference.host_full_model_s)
     else:
         notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
         usable = [name for name in names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
@@ -255,6 +255,7 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
         if workload.arrivals and (link := trace_uplink([device])):
             lines.append(
                 f"{device.name}: {len(device.requests)} recorded requests, {1 / device.gaps_s.mean():.3g} a second;"
+                f" {fmean(one.ended.status == 'ok' for one in device.requests):.1%} in time;"
                 f" without a server for {link.outage_share:.1%} of the time"
             )
     lines.append(

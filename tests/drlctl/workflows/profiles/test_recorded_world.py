@@ -60,7 +60,7 @@ def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] =
     """The world of some devices, of which the first is the usual one."""
     described = within_profile(load_scenario("local", settings=settings), REFERENCE)
     devices = [Timeline(requests) for requests in recorded]
-    devices[0].leave_out_slow_edges(REFERENCE.host_full_model_s, 0.5)
+    devices[0].watch_slow_edges(REFERENCE.host_full_model_s)
     topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
     scenario = replace(described, topology=topology, workload=replay_arrivals(described.workload, devices, folder))
     return Pair(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
@@ -167,7 +167,27 @@ def test_an_edge_that_is_always_slow_has_no_outage() -> None:
         name="weak", edge=replace(seen.nodes[1], time_factor=20.0), cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1]
     )
     device = Timeline([replace(one, observation=replace(seen, routes=(weak,))) for one in requests])
-    device.leave_out_slow_edges(REFERENCE.host_full_model_s, 0.5)
+    device.watch_slow_edges(REFERENCE.host_full_model_s)
     link = trace_uplink([device], ["weak"])
     assert link is not None
     assert link.outage_share == 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_devices_keep_the_bursts_that_they_share(tmp_path: Path, seed: int) -> None:
+    """The records of the second device reach further back."""
+    times_s = np.cumsum(np.random.default_rng(0).choice([0.01, 0.01, 2.0], 2000))
+    workload = measure(tmp_path, requests_at(times_s[20:]), requests_at(times_s, 10.0)).scenario.workload
+    one, other = (draw_requests(workload, seed, 10, device).arrival_s[:20] for device in (0, 1))
+    assert one == pytest.approx(other, abs=1e-3)
+
+
+def test_the_link_to_a_slowed_edge_passes_what_the_edge_computes() -> None:
+    slowed = [
+        replace(one, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 5.0),)), num_cores=2)})
+        for one in requests_at(STEADY_S[150:], file_bytes=3100)
+    ]
+    device = Timeline([*requests_at(STEADY_S[:150], file_bytes=3100), *slowed])
+    device.watch_slow_edges(REFERENCE.host_full_model_s)
+    assert device.list_working(slowed[0])[0].uplink.rate_bytes_per_s == pytest.approx(2 * 3100 / (5 * 0.031))
+    assert device.list_working(device.requests[0])[0].uplink == device.requests[0].observation.links[0]
