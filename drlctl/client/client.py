@@ -182,10 +182,10 @@ class AsyncClient:
                 answers.append(await under_way.popleft()())
         return answers + [await wait() for wait in under_way]
 
-    async def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Awaitable[Answer]]:
+    async def _begin(self, data: Data, options: RequestOptions, began_at_s: float | None = None) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
         model = await self._model(options)
-        preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
+        preparing = partial(self._submitter.prepare, data, options, model, began_at_s or time.perf_counter())
         is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
         first = preparing() if is_quick else await asyncio.to_thread(preparing)
         sending = self._submitter.send(first)
@@ -218,6 +218,12 @@ class AsyncClient:
 def send_through(client: AsyncClient, local: LocalLink) -> None:
     """Let a client in the process of its device send requests without a socket."""
     client._submitter.use_link(local)
+
+
+async def infer_since(client: AsyncClient, data: Data, options: RequestOptions, began_at_s: float) -> Answer:
+    """As `client.infer`, with checked options.  The deadline counts from an earlier `time.perf_counter()`."""
+    wait = await client._begin(data, options, began_at_s)
+    return await wait()
 
 
 def _is_small_jpeg(data: Data) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import re
 import socket
 import threading
+import time
 from asyncio.sslproto import SSLProtocol
 from collections import Counter
 from collections.abc import Container, Sequence
@@ -171,6 +172,7 @@ class _BoundedProtocol(HttpToolsProtocol):
         super().on_body(body)
 
     def on_message_complete(self) -> None:
+        self.scope["state"]["received_at_s"] = time.perf_counter()  # in a burst, the application sees the request much later
         self._is_between_requests = True
         self._num_other_bytes = 0
         super().on_message_complete()

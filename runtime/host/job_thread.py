@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import queue
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 Job = TypeVar("Job")
@@ -19,8 +22,15 @@ class JobThread(Generic[Job, Result]):
     """
 
     def __init__(
-        self, name: str, perform: Callable[[Job], Result | None], wake: Callable[[], None], done: deque[Result] | None = None
+        self,
+        name: str,
+        perform: Callable[[Job], Result | None],
+        wake: Callable[[], None],
+        done: deque[Result] | None = None,
+        niceness: int = 0,
     ) -> None:
+        """`niceness`: as in `lower_priority`."""
+        self._niceness = niceness
         self._name = name
         self._perform = perform
         self._wake = wake
@@ -44,8 +54,16 @@ class JobThread(Generic[Job, Result]):
             self._thread.join()
 
     def _loop(self) -> None:
+        lower_priority(self._niceness)
         while (job := self._jobs.get()) is not None and not self.stopping.is_set():
             result = self._perform(job)
             if result is not None:
                 self.done.append(result)
                 self._wake()
+
+
+def lower_priority(niceness: int) -> None:
+    """Add to the niceness of the calling thread. Only Linux has one for each thread, and a sandbox may forbid the change."""
+    if niceness and sys.platform == "linux":
+        with suppress(PermissionError):
+            os.nice(niceness)

@@ -62,6 +62,8 @@ GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
+DEVICE_NICENESS = 5
+"""A device computes with a lower priority than its poll loop. Else it reads acknowledgements late, and takes a fast link for slow."""
 SWITCH_INTERVAL_S = 5e-4
 """Longest time for which a Python thread keeps the interpreter while others wait. It is shorter than a stage takes."""
 
@@ -113,13 +115,14 @@ class NodeLoop:
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
             emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
-            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload)
+            niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
+            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload, niceness=niceness)
             self._meter = stack.enter_context(closing(meter))
             if config.tier != "device" and self._releases.has_resumed:
                 self._meter.begin_at_s = time.perf_counter() + SETTLING_S
             else:
                 self._meter.measure_all()
-            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter)))
+            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter, niceness)))
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
@@ -221,8 +224,8 @@ class NodeLoop:
         self._handle(events.Announced(addresses=(*self._in_keyring, *self._announced), at_s=time.perf_counter()))
 
     def _take_local(self) -> None:
-        submit, payload = self.local.inbox.popleft()
         at_s = time.perf_counter()
+        submit, payload = self.local.take_next(at_s)
         self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
 
     def _tick(self) -> None:

@@ -7,9 +7,7 @@ computes for requests. Otherwise the thread runs at the lowest priority of the s
 from __future__ import annotations
 
 import importlib
-import os
 import shutil
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -23,7 +21,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidModel
 from drlctl.runtime.extras import missing_extra
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.imports import import_for_good
-from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.job_thread import JobThread, lower_priority
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
@@ -172,7 +170,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         import_for_good("torch")
         trainers = importlib.import_module("drlctl.runtime.training.trainers")
         if task.job.data.is_own:  # a client reads all its files
-            _lower_priority()  # not earlier: loading torch holds the interpreter's lock, so requests wait until it is done
+            lower_priority(LOWEST_PRIORITY)  # not earlier: requests wait for the interpreter's lock while torch is loaded
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
         self._step_began = (time.perf_counter(), self._busy_s())
@@ -190,7 +188,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             self._steps.add(STEP, took_s)
 
     def _begin_steps(self) -> None:
-        _lower_priority()
+        lower_priority(LOWEST_PRIORITY)
         self._step_began = (time.perf_counter(), self._busy_s())
 
     def _after_step(self, round_number: int, kind: str) -> None:
@@ -227,9 +225,3 @@ def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     _, kind = ANSWERS[type(task)]
     identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
     return kind(**identity, error=error)
-
-
-def _lower_priority() -> None:
-    """Lower the priority of this thread only, on systems with priorities per thread (Linux)."""
-    if sys.platform == "linux":
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), LOWEST_PRIORITY)

@@ -24,7 +24,7 @@ WATCH_EVERY_S = 0.25
 
 
 class LocalLink:
-    """Any thread may call `send`.  The loop takes requests from `inbox` when `wake` was called, and calls `deliver` and `close`.
+    """Any thread may call `send`.  The loop calls `take_next` for each entry of `inbox` after `wake`, and `deliver` and `close`.
 
     If the loop hangs, one thread ends all requests that are LATE_S past their deadlines, so a request needs no timer.
     """
@@ -35,7 +35,7 @@ class LocalLink:
     def __init__(self, wake: Callable[[], None]) -> None:
         self.peer = secrets.token_bytes(16)
         """Its id among the loop's peers.  Those of a socket may choose theirs, but cannot guess it."""
-        self.inbox: deque[tuple[Submit, Payload]] = deque()
+        self.inbox: deque[tuple[Submit, Payload, float]] = deque()
         self._wake = wake
         self._ids = itertools.count()
         self._open: dict[int, tuple[Future[Reply], float]] = {}
@@ -58,15 +58,20 @@ class LocalLink:
             reply.set_exception(PeerLost("the device hangs"))
             return reply
         now_s = time.perf_counter()
-        submit = replace(submit, request_id=next(self._ids), waited_s=max(0.0, now_s - began_at_s))
+        submit = replace(submit, request_id=next(self._ids))
         if submit.request_id == 0:
             threading.Thread(target=self._watch, name="local link", daemon=True).start()
         self._open[submit.request_id] = (reply, max(now_s, began_at_s + submit.deadline_s) + LATE_S)
-        self.inbox.append((submit, payload))
+        self.inbox.append((submit, payload, began_at_s))
         self._wake()
         if self._closed.is_set():
             self.close()
         return reply
+
+    def take_next(self, at_s: float) -> tuple[Submit, Payload]:
+        """The oldest request in `inbox`.  Its time there counts towards its deadline."""
+        submit, payload, began_at_s = self.inbox.popleft()
+        return replace(submit, waited_s=max(0.0, at_s - began_at_s)), payload
 
     def deliver(self, outcome: Outcome, outputs: Payload) -> None:
         """End a request, unless it has counted as lost."""

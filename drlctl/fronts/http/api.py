@@ -23,7 +23,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
-from drlctl.client.client import AsyncClient
+from drlctl.client.client import AsyncClient, infer_since
 from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs, metadata, read_request
 from drlctl.fronts.summary import findings, how_computed
@@ -165,7 +165,7 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
-        answer = await client.infer(body, **options)
+        answer = await infer_since(client, body, options, request.state.received_at_s)
         return _file_response(answer, await _manifest_of(answer, manifest, client))
     options["tensors"] = True
     json_bytes = len(body) if json_bytes is None else json_bytes
@@ -176,8 +176,9 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
     is_quick = json_bytes <= QUICK_JSON_BYTES
     asked, data = read_request(*parts) if is_quick else await asyncio.wrap_future(_READER.submit(read_request, *parts))
+    options |= _options(asked.parameters or {}, manifest.model, is_query=False)
     try:
-        answer = await client.infer(data, **options | _options(asked.parameters or {}, manifest.model, is_query=False))
+        answer = await infer_since(client, data, options, request.state.received_at_s)
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
         answer = exc.answer
         if not answer.tensors:

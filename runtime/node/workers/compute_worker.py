@@ -65,16 +65,21 @@ class ComputeWorker:
     """Computes segments in `num_workers` threads, which share the engines. On emulated tiers they wait until the tier would be done."""
 
     def __init__(
-        self, engines: Mapping[str, Engine], wake: Callable[[], None], num_workers: int = 1, meter: SpeedMeter | None = None
+        self,
+        engines: Mapping[str, Engine],
+        wake: Callable[[], None],
+        num_workers: int = 1,
+        meter: SpeedMeter | None = None,
+        niceness: int = 0,
     ) -> None:
-        """`meter` gets the durations of requests that run without a batch."""
+        """`meter` gets the durations of requests that run without a batch. `niceness`: of the threads."""
         self._engines = engines
         self._meter = meter
         if any(engine.manifest.pictures for engine in engines.values()):
             load_formats()
         self.done: deque[Done] = deque()
         self._threads = [
-            JobThread[Job, Done](f"compute-{worker}", self._perform_submitted, wake, self.done) for worker in range(num_workers)
+            JobThread[Job, Done](f"compute-{worker}", self._perform_submitted, wake, self.done, niceness) for worker in range(num_workers)
         ]
         self.cancellations: defaultdict[int, Cancellation] = defaultdict(Cancellation)
         """Worker -> the cancellation of its latest job."""

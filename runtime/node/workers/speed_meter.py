@@ -70,13 +70,14 @@ class SpeedMeter:
         *,
         emulated: float | None = None,
         may_measure: bool = True,
+        niceness: int = 0,
     ) -> None:
         self._engines = engines
         self._tier = tier
         self._emulated = emulated and min(emulated, MAX_SLOWDOWN)
         self._may_measure = may_measure and emulated is None
         self._versions: dict[str, _Version] = {}
-        self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake)
+        self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake, niceness=niceness)
         self._check_s = DEVICE_CHECK_S if tier == "device" else CHECK_S
         self.begin_at_s = -math.inf
         """It measures nothing before this time."""

@@ -11,7 +11,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import affine_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog
+from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog, client_of
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import CancelRun, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModel, Identity
@@ -33,6 +33,7 @@ class Scheduler:
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
         self._started: dict[int, Run] = {}
         """By worker."""
+        self._last_expected_s = 0.0
         self._sizes = PayloadSizes()
         self._alone_s: dict[Segment, float] = {}
         """Of the keys of batches: the reference time of one row."""
@@ -114,13 +115,16 @@ class Scheduler:
         """The worker's job is done. The time of encoding alone has no expected duration, and tells nothing about the pace."""
         started = self._started.pop(worker, None)
         if started is not None and started.start < started.stop:
-            started_at_s, expected_s = self._queue.running[worker]
-            self.pace.add(at_s - started_at_s, expected_s, at_s)
+            started_at_s, self._last_expected_s = self._queue.running[worker]
+            self.pace.add(at_s - started_at_s, self._last_expected_s, at_s)
         self._queue.finished(worker)
 
     def cancel(self, task: Task) -> list[CancelRun]:
         """Stop computing a task whose answer nobody needs. A batch goes on, and so does any job on an emulated or simulated tier."""
-        if task.state != "computing" or task.rows > 1 or self._identity.has_fixed_times:
+        if self._identity.has_fixed_times:
+            return []
+        self._queue.drop(lambda request_id: request_id == task.request_id)
+        if task.state != "computing" or task.rows > 1:
             return []
         del self._started[task.worker]  # its duration tells nothing
         return [CancelRun(task.worker)]
@@ -132,7 +136,7 @@ class Scheduler:
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""
-        self._queue.drop_client(client)
+        self._queue.drop(lambda request_id: client_of(request_id) == client)
 
     def reset(self) -> None:
         """Remove all waiting jobs, and reset the tenants' shares."""
@@ -179,6 +183,12 @@ class Scheduler:
     def expected_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""
         return self._identity.slowdown * hosted.manifest.expected_s(decision, self._identity.tier)
+
+    def expect_excess_s(self, at_s: float) -> float:
+        """The seconds by which a job like the last may take longer than the node's reported speed says; 0 if that job is not recent."""
+        if self._identity.has_fixed_times or not (self.is_busy or self.pace.least(at_s)):
+            return 0.0
+        return max(0.0, self.pace.last * (1 + self.pace.deviation) - self.pace.usual) * self._last_expected_s
 
     def expected_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds until a job offered now would start; 0 for an unknown tenant, whose job will be refused."""

@@ -10,13 +10,14 @@ It serves one or more workers, whose jobs cannot be interrupted.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import count, groupby
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchSeconds
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
-from drlctl.runtime.messages import TenantBacklog, client_of
+from drlctl.runtime.messages import TenantBacklog
 from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
 from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.queue.batcher import Batch, gather, hold_until_s
@@ -153,9 +154,9 @@ class TenantQueue:
         """The worker's batch is done."""
         self.running.pop(worker, None)
 
-    def drop_client(self, client: int) -> None:
-        """Remove the client's waiting jobs."""
-        self._fair.keep(lambda item: client_of(item.job.request_id) != client)
+    def drop(self, is_unwanted: Callable[[int], bool]) -> None:
+        """Remove waiting jobs by the ids of their requests."""
+        self._fair.keep(lambda item: not is_unwanted(item.job.request_id))
         self._hold_until_s = math.inf  # until the next `start_next`
 
     def clear_waiting(self) -> None:
@@ -212,8 +213,11 @@ class TenantQueue:
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:
             return None
-        needed_s = self._pace.least(at_s) * expected_s
-        return refusal_if_late(self.expected_wait_s(tenant, at_s), needed_s, left_s)
+        wait_s = self.expected_wait_s(tenant, at_s)
+        pace = self._pace.least(at_s)
+        if wait_s and not pace:  # only an idle worker tries whether the node has become faster
+            pace = self._pace.usual
+        return refusal_if_late(wait_s, pace * expected_s, left_s)
 
     def _drop_late(self, at_s: float) -> list[Run]:
         """Remove jobs that would end too late from the front of every lane, without a charge."""
@@ -242,8 +246,8 @@ class TenantQueue:
             return 0.0
         overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
         pace = max(self._pace.expected(at_s), min(overruns, default=0.0))
-        cautious = pace * (1 + self._pace.deviation)
-        rests_s = [max(0.0, cautious * expected_s - (at_s - started_at_s)) for started_at_s, expected_s in self.running.values()]
+        reserve = pace * self._pace.deviation
+        rests_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
         ahead_s *= pace * self._find_batched_share()
         if num_idle:  # jobs are about to start there
             rests_s.append(ahead_s / num_waiting)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import sys
+import threading
 import time
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +16,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import PeerLost
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import DEVICE_NICENESS
 from drlctl.runtime.transport import local_link
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.local_link import LocalLink
@@ -36,6 +40,23 @@ def test_each_request_gets_its_own_outcome(digits_model: Path) -> None:
     assert (late.status, wrong.status) == ("deadline", "bad_input")
 
 
+@pytest.mark.timed
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
+def test_a_device_computes_with_a_lower_priority_than_its_loop(digits_model: Path) -> None:
+    before = set(threading.enumerate())
+    with serving(NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),))) as device:
+        device.local.send(SUBMIT, [load_examples(digits_model, "test").images[0]], time.perf_counter()).result(LIMIT_S)
+        threads = {thread.name: thread.native_id or 0 for thread in set(threading.enumerate()) - before}
+        loop, worker = (os.getpriority(os.PRIO_PROCESS, threads[name]) for name in ("node", "compute-0"))
+    assert (loop, worker) == (os.nice(0), min(loop + DEVICE_NICENESS, 19))
+
+
+def test_the_wait_for_the_loop_counts_towards_the_deadline() -> None:
+    with closing(LocalLink(lambda: None)) as link:
+        link.send(SUBMIT, [], 5.0)
+        assert link.take_next(5.25)[0].waited_s == 0.25
+
+
 def test_no_request_waits_for_a_loop_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_link, "LATE_S", 0.0)
     monkeypatch.setattr(local_link, "WATCH_EVERY_S", 0.001)
@@ -44,7 +65,7 @@ def test_no_request_waits_for_a_loop_that_hangs(monkeypatch: pytest.MonkeyPatch)
 
         def run_loop() -> None:
             while link.inbox:
-                link.deliver(outcome_of(device.handle(received(link.inbox.popleft()[0], at_s=1.0))), NO_PAYLOAD)
+                link.deliver(outcome_of(device.handle(received(link.take_next(0.0)[0], at_s=1.0))), NO_PAYLOAD)
 
         patient = link.send(SUBMIT, [], time.perf_counter())
         assert isinstance(link.send(replace(SUBMIT, deadline_s=0.0), [], time.perf_counter()).exception(LIMIT_S), PeerLost)

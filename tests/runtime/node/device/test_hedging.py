@@ -63,6 +63,15 @@ def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None
     assert device.node.pipeline.usage.of("").num_requests == 0
 
 
+def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
+    device = make_device(fallback=lambda _: TO_EDGE)
+    device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
+    device.handle(submit(2, HEDGE_AT_S + 0.001, ON_DEVICE))
+    assert device.node.scheduler.num_waiting == 1
+    result(device, HEDGE_AT_S + 0.002)
+    assert device.node.scheduler.num_waiting == 0
+
+
 def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
     device, run = overdue()
     assert CancelRun(run.worker) in result(device, HEDGE_AT_S + 0.002)

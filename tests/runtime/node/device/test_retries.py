@@ -89,6 +89,25 @@ def test_a_request_that_waited_too_long_for_the_device_is_decided_again(given: D
     assert device.node.pipeline.usage.of("").num_requests == 0
 
 
+def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
+    """A job of 31 ms took twice as long, so the pace is 1.2 with a deviation of a fifth."""
+    seen: list[Observation] = []
+    device = make_device(fallback=lambda observation: seen.append(observation) or ON_DEVICE)
+    (run,) = runs(device.handle(submit(1, 1.0)))
+    device.handle(computed(run.request_id, 1.0, 1.062, [LOGITS]))
+    device.handle(submit(2, 1.1))
+    device.handle(submit(3, 1.16))
+    idle_s, overrun_s = (observation.nodes[0].backlog_s for observation in seen[1:])
+    assert idle_s == pytest.approx((1.2 * 1.2 - 1) * 0.031)
+    assert overrun_s == pytest.approx(idle_s + 1.2 * 0.2 * 0.031)
+
+
+def test_without_a_recent_pace_only_an_idle_device_accepts_what_seems_too_late() -> None:
+    device = make_device()
+    assert runs(device.handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.02)))
+    assert outcome_in(device.handle(submit(2, 1.0, ON_DEVICE, deadline_s=0.05))).status == "overload"
+
+
 def make_cut_off_device(at_s: float) -> tuple[DeviceMachine, list[Instruction]]:
     """A device that has lost its edge, and has time for only the first of two requests.  The instructions are those of the second."""
     device = make_device(fallback=offload)
@@ -108,15 +127,15 @@ def test_a_request_waits_for_the_end_of_an_outage() -> None:
 def test_a_waiting_request_is_refused_before_its_deadline_and_at_once_in_a_long_outage() -> None:
     device, _ = make_cut_off_device(1.0)
     outcome = outcome_in(pass_time(device, 1.0, 1.1))
-    assert (outcome.status, outcome.latency_s) == ("overload", pytest.approx(0.027))
-    assert outcome_in(make_cut_off_device(40.0)[1]).status == "overload"
+    assert (outcome.status, outcome.latency_s) == ("deadline", pytest.approx(0.027))
+    assert outcome_in(make_cut_off_device(40.0)[1]).status == "deadline"
 
 
 def test_a_short_deadline_does_not_wait_behind_a_longer_one() -> None:
     device, _ = make_cut_off_device(1.0)
     device.handle(submit(3, 1.0, deadline_s=0.01))
     outcome = outcome_in(pass_time(device, 1.0, 1.012))
-    assert (outcome.request_id, outcome.status, outcome.latency_s) == (3, "overload", pytest.approx(0.009))
+    assert (outcome.request_id, outcome.status, outcome.latency_s) == (3, "deadline", pytest.approx(0.009))
 
 
 def test_without_admission_control_the_device_queues_every_request_in_an_outage() -> None:
