@@ -53,7 +53,8 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     arrivals: FilePath = ""
     """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps in its first column. Each device begins
     at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.
-    With the header `time_s,device`, each device has its own lines. Default: times are drawn."""
+    With the header `time_s,device`, each device has its own lines, and all begin equally long before their last.
+    Default: times are drawn."""
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -168,11 +168,11 @@ class NodeLoop:
         self._tick()
         while not self._is_done():
             longest_s = LONGEST_WAIT_S if self._stop_at_s == math.inf else STOPPING_WAIT_S
-            wait_s = 0.0 if self._quick else min(self.machine.next_tick_at_s - time.perf_counter(), longest_s)
+            wait_s = 0.0 if self._quick or self.local.inbox else min(self.machine.next_tick_at_s - time.perf_counter(), longest_s)
             for endpoint in self._sockets.poller.wait(max(0.0, wait_s)):
                 self._read(endpoint)
             self._take(self._worker.done)
-            for _ in range(len(self.local.inbox)):
+            if self.local.inbox:  # one at a time, so that each decision of a burst knows the latest acknowledgements
                 self._take_local()
             self._take(self._inspector.done)
             self._take(self._releases.done)

@@ -103,6 +103,13 @@ class Hedging:
         wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
         return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
+    def may_try(self, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the device should compute a refused request. An idle one needs no reserve for that of an application."""
+        task = request.task
+        if request.is_of_application and not self._node.scheduler.backlog_s(at_s):
+            return at_s + self._times_s(task.hosted)[-1] <= task.expires_at_s
+        return self.has_time(task, at_s)
+
     def would_admit(self, task: Task, at_s: float) -> bool:
         """Whether the device's queue would accept the request with its fastest allowed decision."""
         return self._node.scheduler.would_admit(task, self._backups_of(task.hosted)[-1], at_s)

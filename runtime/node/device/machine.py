@@ -324,7 +324,7 @@ class DeviceMachine:
             reason = "refused"
             has_choice = self.observer.routes.exclude(request)
         has_choice = has_choice and self.decider.may_decide_again(request)
-        if reason == "refused" and not has_choice and not self.hedging.has_time(task, at_s):
+        if reason == "refused" and not has_choice and not self.hedging.may_try(request, at_s):
             return None
         self.node.counters["decided_again"] += 1
         self._begin_again(request, at_s)

@@ -214,9 +214,12 @@ def lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
 
 
 def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:
-    """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave."""
+    """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave.
+
+    The reserve for lag is small, because a receiver that gives up too early wastes the transfer.
+    """
     left_s = max(0.0, expires_at_s - at_s - until_acknowledged_s(link, transfers, num_bytes, at_s))
-    return left_s - lag_s(link, left_s, at_s)
+    return left_s - min(lag_s(link, left_s, at_s), link.late_s, left_s / 5)
 
 
 def overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:

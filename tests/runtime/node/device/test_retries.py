@@ -89,6 +89,15 @@ def test_a_request_that_waited_too_long_for_the_device_is_decided_again(given: D
     assert device.node.pipeline.usage.of("").num_requests == 0
 
 
+def test_an_idle_device_tries_a_refused_request_without_a_reserve() -> None:
+    """It needs 31 ms, and has 35."""
+    device = make_device(fallback=offload)
+    device.handle(submit(1, 1.0, deadline_s=0.2))
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=1.0, source="up"))
+    device.requests[1].hedge_at_s = math.inf
+    assert runs(answer(device, 1, "overload", 1.165))
+
+
 def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
     """A job of 31 ms took twice as long, so the pace is 1.2 with a deviation of a fifth."""
     seen: list[Observation] = []
