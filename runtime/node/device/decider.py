@@ -175,9 +175,11 @@ class Decider:
 
     def may_decide_again(self, request: DeviceRequest) -> bool:
         """Whether the fallback may send a request to another server: once, and within the budget if it was sent before."""
-        if request.num_losses or self._fallback_for(request) is None:
-            return False
-        if request.task.state == "above":
+        return not request.num_losses and self._fallback_for(request) is not None and self.spend_retry(request)
+
+    def spend_retry(self, request: DeviceRequest) -> bool:
+        """Charge the budget for a request that was sent before. False if the budget is used up."""
+        if request.task.handed_at_s:
             if self._retries < 1:
                 return False
             self._retries -= 1

@@ -4,7 +4,7 @@
                              ^------------ Lost ------------+
                                            Hedging ---------^  if the answer from above is overdue
 
-During an outage, a request may first stay in the WaitingRoom.
+During an outage, a request may first stay in the WaitingRoom. A refused one may stay on Standby, and be decided again.
 
 With a filter or a cache, the input is inspected first. If the frame filter skips a frame, the device answers
 at once. It looks in the result cache after the decision, because the decision is part of the key.
@@ -32,6 +32,7 @@ from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.device.standby import Refused, Standby
 from drlctl.runtime.node.device.waiting import WaitingRoom
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
@@ -96,6 +97,7 @@ class DeviceMachine:
         self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges)
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
         self._waiting = WaitingRoom(node, self.requests, self.hedging)
+        self._standby = Standby(node, self.requests)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -113,6 +115,8 @@ class DeviceMachine:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
             while (waiting := self._waiting.take(event.at_s)) is not None:
                 out += self._act(self._decide(waiting, event.at_s), event.at_s)
+            while (found := self._standby.find_next(event.at_s)) is not None:
+                out += self._act(self._end_standby(*found, event.at_s), event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
@@ -288,11 +292,27 @@ class DeviceMachine:
         task = failed.task
         request = self.requests[task.request_id]
         is_dropped = task.state == "queued" and request.decided_at_s < at_s < task.expires_at_s
-        if not (is_dropped and request.is_of_application and self.hedging.hedges) or request.num_losses or request.submit.decision:
-            return [self._answer(request, failed.status, failed.message, at_s)]
+        if request.is_of_application and self.hedging.hedges and request.submit.decision is None:
+            if is_dropped and not request.num_losses:
+                return self._decide_again(request, at_s)
+            if self._standby.keep(request, failed, at_s):
+                return []
+        return [self._answer(request, failed.status, failed.message, at_s)]
+
+    def _end_standby(self, refused: Refused, has_time: bool, at_s: float) -> Effects:
+        task = refused.request.task
+        self._standby.forget(task.request_id)
+        request = self.requests[task.request_id]
+        if has_time and self.decider.spend_retry(request):
+            request.failed_on = ()
+            return self._decide_again(request, at_s)
+        self.node.pipeline.remove(task)
+        return [self._answer(refused.request, refused.failed.status, refused.failed.message, at_s)]
+
+    def _decide_again(self, request: DeviceRequest, at_s: float) -> Effects:
         self.node.counters["decided_again"] += 1
         self._begin_again(request, at_s)
-        self.node.pipeline.hold(task)
+        self.node.pipeline.hold(request.task)
         return self._decide(request, at_s)
 
     def _on_lost(self, lost: Lost, at_s: float) -> Effects:
@@ -344,9 +364,7 @@ class DeviceMachine:
         self.outcomes.lost(request, at_s)
         request.num_losses += 1
         request.first_decision = request.first_decision or request.task.decision
-        request.above_s = ()
-        request.computes_on = (False, False, False)
-        request.uplink_bytes = request.wan_bytes = 0
+        request.clear_load()
         request.task.begin_again(request.input)
 
     def _on_finished(self, finished: Finished, at_s: float) -> list[Instruction]:
@@ -391,6 +409,7 @@ class DeviceMachine:
         task = request.task
         del self.requests[task.request_id]
         self.hedging.ended(request)
+        self._standby.forget(task.request_id)
         self._used_at_s = at_s
         outcome = self.outcomes.ended(request, status, message, answer, self._next_version(request.submit), at_s)
         if task.decision is not None:
@@ -453,7 +472,8 @@ class DeviceMachine:
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
-        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, self._waiting.next_tick_at_s, self.node.next_tick_at_s)
+        waiting_until_s = min(self._waiting.next_tick_at_s, self._standby.next_tick_at_s)
+        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, waiting_until_s, self.node.next_tick_at_s)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: that of the question."""

@@ -57,6 +57,7 @@ class DeviceRequest:
     """How often a tier above has lost, refused or failed it, or was overdue."""
     failed_on: tuple[tuple[bytes, Tier], ...] = ()
     """The route and the tier of each refusal or error. It is not sent there again."""
+    has_stood_by: bool = False
     first_decision: Decision | None = None
     """As in Outcome."""
     hedge_at_s: float = math.inf
@@ -76,6 +77,12 @@ class DeviceRequest:
     """Name of the edge that it was last sent to."""
     spent_joules: float = 0.0
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
+
+    def clear_load(self) -> None:
+        """Its decision no longer gives work to any machine or link."""
+        self.above_s = ()
+        self.computes_on = (False, False, False)
+        self.uplink_bytes = self.wan_bytes = 0
 
 
 def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable[DeviceRequest], at_s: float) -> list[float]:

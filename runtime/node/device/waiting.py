@@ -37,7 +37,7 @@ class WaitingRoom:
     def keep(self, request: DeviceRequest, at_s: float) -> bool:
         """Let a request wait if nobody could answer it now. Returns whether it does."""
         if must_wait := self._must_wait(request, at_s):
-            heapq.heappush(self._ends, (_find_end_s(request), request.task.request_id))
+            heapq.heappush(self._ends, (find_end_s(request), request.task.request_id))
         return must_wait
 
     def take(self, at_s: float) -> DeviceRequest | None:
@@ -45,7 +45,7 @@ class WaitingRoom:
         while self._ends:
             end_s, request_id = self._ends[0]
             request = self._requests.get(request_id)
-            if request is not None and _find_end_s(request) == end_s:  # else it has ended, and a later one may have its id
+            if request is not None and find_end_s(request) == end_s:  # else it has ended, and a later one may have its id
                 if self._must_wait(request, at_s):
                     break
                 heapq.heappop(self._ends)
@@ -60,11 +60,12 @@ class WaitingRoom:
 
     def _must_wait(self, request: DeviceRequest, at_s: float) -> bool:
         servers = [peer.connection for peer in self._node.peers.routes]
-        if at_s >= _find_end_s(request) or any(server.takes_work and server.overdue_s(at_s) < STALL_S for server in servers):
+        if at_s >= find_end_s(request) or any(server.takes_work and server.overdue_s(at_s) < STALL_S for server in servers):
             return False
         is_short_outage = any(server.last_telemetry and at_s - server.heartbeat.heard_at_s < LONG_OUTAGE_S for server in servers)
         return is_short_outage and not self._hedging.would_admit(request.task, at_s)
 
 
-def _find_end_s(request: DeviceRequest) -> float:
+def find_end_s(request: DeviceRequest) -> float:
+    """When a request stops waiting at the latest."""
     return request.task.expires_at_s - LAST_SHARE * request.submit.deadline_s

@@ -117,6 +117,49 @@ def test_without_a_recent_pace_only_an_idle_device_accepts_what_seems_too_late()
     assert outcome_in(device.handle(submit(2, 1.0, ON_DEVICE, deadline_s=0.05))).status == "overload"
 
 
+def make_device_in_a_burst(num_refused: int = 1) -> tuple[DeviceMachine, list[Instruction]]:
+    """The edge has requests 1 and 2, and refuses the later ones, for which the device is too slow.  Their deadline is at 1.02 s."""
+    device = make_device(fallback=offload, max_in_flight=16)
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=0.9, source="up"))
+    for request_id in (1, 2):
+        device.handle(submit(request_id, 1.0))
+    out = []
+    for request_id in range(3, 3 + num_refused):
+        assert sent(device.handle(submit(request_id, 1.0, deadline_s=0.02)), "up")
+        out += answer(device, request_id, "overload", 1.0)
+    return device, out
+
+
+@pytest.mark.parametrize("status", ["ok", "overload"])
+def test_a_refused_request_is_sent_once_more_when_the_edge_runs_out_of_work(status: Status) -> None:
+    device, out = make_device_in_a_burst()
+    assert not out
+    (work,) = sent(answer(device, 1, "ok", 1.005), "up")
+    assert (work.request_id, work.budget_s) == (3, pytest.approx(0.015))
+    outcome = outcome_in(answer(device, 3, status, 1.01))
+    assert (outcome.status, outcome.breakdown.total_s()) == (status, pytest.approx(0.01))
+    assert device.node.pipeline.usage.of("").num_requests == 1
+
+
+def test_a_refusal_comes_before_the_deadline_if_the_edge_stays_busy() -> None:
+    device, _ = make_device_in_a_burst()
+    outcome = outcome_in(pass_time(device, 1.0, 1.03))
+    assert (outcome.status, outcome.decision, outcome.latency_s) == ("overload", TO_EDGE, pytest.approx(0.018))
+    assert device.node.pipeline.usage.of("").num_requests == 2
+
+
+def test_a_refusal_comes_with_the_last_answer_if_the_edge_has_the_work_of_others() -> None:
+    device, _ = make_device_in_a_burst()
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5),)), at_s=1.001, source="up"))
+    out = answer(device, 1, "ok", 1.002) + answer(device, 2, "ok", 1.003)
+    assert [outcome.status for outcome in sent(out, "down")] == ["ok", "ok", "overload"]
+
+
+def test_only_the_last_four_refused_requests_stand_by() -> None:
+    _, out = make_device_in_a_burst(6)
+    assert [(outcome.request_id, outcome.status) for outcome in sent(out, "down")] == [(3, "overload"), (4, "overload")]
+
+
 def make_cut_off_device(at_s: float) -> tuple[DeviceMachine, list[Instruction]]:
     """A device that has lost its edge, and has time for only the first of two requests.  The instructions are those of the second."""
     device = make_device(fallback=offload)

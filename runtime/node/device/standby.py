@@ -1,0 +1,84 @@
+"""Refused requests that get a second chance if a server runs out of work.
+
+Admission control predicts the wait behind a whole queue, with a reserve. After a burst, the server is often done sooner.
+Under lasting overload it is never done, so these requests take nothing from new ones. The simulators do not model this.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
+from drlctl.runtime.node.device.waiting import find_end_s
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.task import Failed
+
+MAX_STANDING_BY = 4
+"""A further request displaces the one with the least time. So the heavier an overload is, the sooner clients hear of it."""
+
+
+class Refused(NamedTuple):
+    """A request as it was when it was refused, and the refusal."""
+
+    request: DeviceRequest
+    failed: Failed
+
+
+class Standby:
+    """The refused ones among a device's unfinished `requests`."""
+
+    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest]) -> None:
+        self._node = node
+        self._requests = requests
+        self._refused: dict[int, Refused] = {}
+        self.next_tick_at_s = math.inf
+
+    def keep(self, request: DeviceRequest, failed: Failed, at_s: float) -> bool:
+        """Let a request stand by once, if servers have other requests of this device. Returns whether it does."""
+        if failed.status != "overload" or request.has_stood_by or request.overdue is not None:
+            return False
+        if at_s >= find_end_s(request) or not self._awaits_answers():
+            return False
+        self._refused[request.task.request_id] = Refused(copy.copy(request), failed)
+        self.next_tick_at_s = min(self.next_tick_at_s, find_end_s(request))
+        request.has_stood_by = True
+        request.task.state = "ready"
+        request.clear_load()
+        self._node.pipeline.hold(request.task)
+        return True
+
+    def forget(self, request_id: int) -> None:
+        """A request has ended, or is decided again."""
+        if self._refused.pop(request_id, None) is not None:
+            self.next_tick_at_s = min((find_end_s(each.request) for each in self._refused.values()), default=math.inf)
+
+    def find_next(self, at_s: float) -> tuple[Refused, bool] | None:
+        """The next request whose wait is over, and whether a server has time for it."""
+        if not self._refused:
+            return None
+        for peer in self._node.peers.routes:
+            up = peer.connection
+            if up.takes_work and up.last_telemetry and len(peer.held) <= up.last_telemetry[0].cores:
+                for refused in reversed(self._refused.values()):
+                    if self._has_time(up, refused.request, at_s):
+                        return refused, True
+        if len(self._refused) > MAX_STANDING_BY or at_s >= self.next_tick_at_s or not self._awaits_answers():
+            return min(self._refused.values(), key=lambda each: find_end_s(each.request)), False
+        return None
+
+    def _awaits_answers(self) -> bool:
+        return any(peer.held for peer in self._node.peers.routes)
+
+    def _has_time(self, up: Connection, request: DeviceRequest, at_s: float) -> bool:
+        task = request.task
+        assert task.decision is not None, "a request is refused after its decision"
+        on_edge = replace(task.decision, cuts=(0, task.hosted.manifest.end(task.decision)))
+        link_s = up.wait_s(at_s) + up.sending_s(request.uplink_bytes or task.input_bytes, at_s)
+        backlog_s = expect_backlogs(up, request, self._requests.values(), at_s)[0]
+        return at_s + max(link_s, backlog_s) + self._node.scheduler.time_above_s(task.hosted, on_edge, up) < task.expires_at_s
