@@ -15,7 +15,6 @@ import itertools
 import signal
 import sys
 from contextlib import ExitStack
-from functools import cache
 from pathlib import Path
 from statistics import median
 
@@ -61,9 +60,8 @@ def run_systems(names: list[str], machines: Machines, given: argparse.Namespace)
     work = machines.work
     site = DrlctlSystem(names[-1], machines)
 
-    @cache
     def fit_share(row: str, seed: int) -> float:
-        """The part of a core with which the classifier takes SERVER_S now.  All systems get it for this row and seed."""
+        """The part of a core with which the classifier takes SERVER_S now.  An older figure would put later systems at a disadvantage."""
         with machines.use_server_core():
             host_s = median(time_model(work, "classifier", 12))
         print(f"{row}, seed {seed}: the classifier takes {host_s * 1e3:.0f} ms on a whole core", file=sys.stderr)

@@ -67,19 +67,19 @@ def print_table(runs: Sequence[SiteRun], measure: Callable[[SiteRun], float], *,
 
 
 def print_verdict(runs: Sequence[SiteRun]) -> None:
-    """Compare drlctl with the rivals, on the seeds that all of them have played."""
+    """Compare drlctl with the rivals.  A rival counts in a row if it has played all of drlctl's seeds there."""
     right = {(run.system, run.situation, run.seed): run.count_right() for run in runs}
-    right |= {("bound", run.situation, run.seed): 100 * run.bound for run in runs}
-    rivals = [name for name in RIVALS if any(run.system == name for run in runs)]
-    names = [*rivals, "drlctl", "bound"]
+    right |= {("bound", run.situation, run.seed): 100 * run.bound for run in runs if run.system == "drlctl"}
     rows = {}
     for situation in SITUATIONS:
-        if seeds := {run.seed for run in runs if all((name, situation, run.seed) in right for name in names)}:
-            rows[situation] = {name: fmean(right[name, situation, seed] for seed in seeds) for name in names}
-    if not rivals or not rows:
+        seeds = [run.seed for run in runs if (run.system, run.situation) == ("drlctl", situation)]
+        rivals = [name for name in RIVALS if all((name, situation, seed) in right for seed in seeds)]
+        if seeds and rivals:
+            rows[situation] = {name: fmean(right[name, situation, seed] for seed in seeds) for name in (*rivals, "drlctl", "bound")}
+    if not rows:
         return
-    lead, situation = min((row["drlctl"] - max(row[name] for name in rivals), situation) for situation, row in rows.items())
+    lead, situation = min((row["drlctl"] - max(row.get(name, 0) for name in RIVALS), situation) for situation, row in rows.items())
     print(f"\ndrlctl's worst row is {situation}, with {lead:+.1f} points against the best rival there.")
-    means = {name: fmean(row[name] for row in rows.values()) for name in names}
-    best = max(rivals, key=means.__getitem__)
-    print(f"Means of {len(rows)} rows: drlctl {means['drlctl']:.1f}, {best} {means[best]:.1f}, the bound {means['bound']:.1f}.")
+    in_all_rows = [name for name in ("drlctl", *RIVALS, "bound") if all(name in row for row in rows.values())]
+    means = ", ".join(f"{name} {fmean(row[name] for row in rows.values()):.1f}" for name in in_all_rows)
+    print(f"Means of {len(rows)} rows: {means}.")

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.busy_site.play import Played, Reply
+from benchmarks.busy_site.results import SiteRun, print_verdict
 from benchmarks.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from benchmarks.network import why_impossible
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
@@ -37,3 +39,15 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
     assert "| situation | haproxy-tuned | script | drlctl | bound |" in done.stdout, done.stderr
     for run in (tmp_path / "runs").iterdir():
         assert {reply["is_same"] for reply in json.loads(run.read_text())["played"]["replies"] if reply["is_in_time"]} == {True}, run
+
+
+def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.CaptureFixture[str]) -> None:
+    def make_run(system: str, situation: str, num_in_time: int) -> SiteRun:
+        replies = [Reply(0.0, 0.1, index < num_in_time, True, None) for index in range(10)]
+        return SiteRun(system, situation, 1, 1.0, Played(replies, 0, 0, 0.0, 0.0))
+
+    over = [make_run("drlctl", "over", 5), make_run("haproxy", "over", 7)]
+    print_verdict([*over, make_run("drlctl", "mobile", 9), make_run("haproxy", "mobile", 6), make_run("script", "mobile", 8)])
+    printed = capsys.readouterr().out
+    assert "over, with -20.0 points" in printed
+    assert "Means of 2 rows: drlctl 70.0, haproxy 65.0, bound 100.0." in printed
