@@ -61,7 +61,7 @@ def run_systems(names: list[str], machines: Machines, given: argparse.Namespace)
     site = DrlctlSystem(names[-1], machines)
 
     def fit_share(row: str, seed: int) -> float:
-        """The part of a core with which the classifier takes SERVER_S now.  An older figure would put later systems at a disadvantage."""
+        """The part of a core with which the classifier takes SERVER_S now.  A shared host changes its speed between runs."""
         with machines.use_server_core():
             host_s = median(time_model(work, "classifier", 12))
         print(f"{row}, seed {seed}: the classifier takes {host_s * 1e3:.0f} ms on a whole core", file=sys.stderr)

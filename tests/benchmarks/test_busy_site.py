@@ -28,7 +28,6 @@ def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: flo
 @pytest.mark.slow
 @pytest.mark.live
 def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path) -> None:
-    pytest.importorskip("aiohttp")
     if reason := why_impossible() if shutil.which("haproxy") else "needs haproxy":
         pytest.skip(reason)
     model = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)

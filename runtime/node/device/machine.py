@@ -123,6 +123,7 @@ class DeviceMachine:
             out += node.on_fault(event, exc)
             for request_id in self.requests.keys() - node.pipeline.tasks.keys():  # their tasks ended in the same event
                 del self.requests[request_id]
+                self._standby.forget(request_id)
         return out
 
     def _on_event(self, event: Event) -> Effects:

@@ -56,8 +56,9 @@ class DeviceRequest:
     num_losses: int = 0
     """How often a tier above has lost, refused or failed it, or was overdue."""
     failed_on: tuple[tuple[bytes, Tier], ...] = ()
-    """The route and the tier of each refusal or error. It is not sent there again."""
+    """The route and the tier of each refusal or error. Only standby.py lets the request go there again."""
     has_stood_by: bool = False
+    """Whether it has waited for a second chance after a refusal."""
     first_decision: Decision | None = None
     """As in Outcome."""
     hedge_at_s: float = math.inf

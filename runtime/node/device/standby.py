@@ -1,7 +1,7 @@
 """Refused requests that get a second chance if a server runs out of work.
 
 Admission control predicts the wait behind a whole queue, with a reserve. After a burst, the server is often done sooner.
-Under lasting overload it is never done, so these requests take nothing from new ones. The simulators do not model this.
+A server has run out of work if it has at most one request of this device for each core. The simulators do not model this.
 """
 
 from __future__ import annotations
