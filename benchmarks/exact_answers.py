@@ -43,7 +43,7 @@ from benchmarks import untouched
 from benchmarks.real_models import DRLCTL, MODELS, Model, examples
 from benchmarks.untouched import Tensors
 
-SETTINGS = {"default": "", "1%": "--set workload.max_changed_answers=0.01"}
+SETTINGS = {"default": "", "1%": "--set goals.changed_answers=0.01"}
 TOLERANCE = 1e-3
 """A value may differ by this share of 1 + its own magnitude.  So scores count beside coordinates in the same tensor."""
 LARGE_SIDE = 2400

@@ -1,60 +1,97 @@
-"""Benchmark of the generalist on measured tables and traces, which its training did not use.  SIMULATED.
+"""Benchmark of the generalist and of `drlctl train` against the rule that was tuned for each case.  SIMULATED.
 
-    python -m benchmarks.generalist TABLE TRACES --model resnet50 --model vgg16 ...
+    python -m benchmarks.generalist FIT_TRACES TEST_TRACES [--table CSV] [--seeds 0 1 2 3 4]
 
-TABLE is for `drlctl profile --from`, and TRACES has lines with the direction `up`.  Each model runs under the loads of three scenarios.
+Rule and agents are fitted to the uplinks in the first folder, and all are judged on those in the second.
+A cell has the change of the cost against the rule in percent, with two standard errors, and then the share of late answers.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import json
+import tempfile
 from pathlib import Path
 
 import numpy as np
-from msgspec.structs import replace
 
+from benchmarks.goals import load_worlds, on_uplink, read_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
-from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
-from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.envs.pairing import Pair, pair
-from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.results.stats import saving_interval
-from drlctl.runtime.profiling.tables.assemble import profile_from_tables
-from drlctl.runtime.profiling.tables.config import load_tables
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import with_settings
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.transport.link_rates import TraceRate
 
-SCENARIOS = ("calm", "cellular", "congested")
-NUM_EPISODES = 200
+OBJECTIVES = {
+    "usual": ["objective.error=2"],
+    "site": ["objective.error=20"],
+    "strict": ["objective.error=2", "objective.miss=30"],
+    "in time": ["objective.error=2", "objective.latency_per_s=0", "objective.energy_per_joule=0"],
+}
+NUM_CAMERAS = 384
 
 
-def measured_world(table: Path, model: str, traces: Path, name: str) -> Pair:
-    scenario, profile = pair(load_scenario(name), profile_from_tables(load_tables(table, model)))
-    uplink = replace(scenario.topology.uplink, rate=TraceRate(path=str(traces), direction="up"))
-    return Pair(replace(scenario, topology=replace(scenario.topology, uplink=uplink)), profile)
+def play(sim: VectorSim, policy: BatchPolicy) -> tuple[np.ndarray, float]:
+    """The mean cost of each episode, and the share of late answers."""
+    raw = sim.reset(range(5000, 5000 + sim.num_envs))
+    costs, num_late = np.zeros(sim.num_envs), 0
+    for _ in range(sim.num_requests):
+        step = sim.step(policy.choose(raw))
+        costs -= step.reward / sim.num_requests
+        num_late += (~step.ended.answered).sum()
+        raw = step.raw
+    return costs, num_late / (sim.num_envs * sim.num_requests)
+
+
+def describe(sim: VectorSim, policy: BatchPolicy, rule_costs: np.ndarray) -> str:
+    costs, late = play(sim, policy)
+    change = 100 * (costs - rule_costs) / rule_costs.mean()
+    return f"{change.mean():+z.1f} ± {2 * change.std() / len(change) ** 0.5:.1f}; {late:.2%}"
+
+
+def write_uplinks(folder: Path, path: Path) -> TraceRate:
+    path.write_text("".join(json.dumps(line) + "\n" for line in read_uplinks(folder)))
+    return TraceRate(path=str(path))
+
+
+def make_case(world: Pair, objective: str, num_devices: int) -> Pair:
+    settings = [*OBJECTIVES[objective], f"topology.num_devices={num_devices}", f"workload.num_requests={300 if num_devices == 1 else 100}"]
+    return Pair(with_settings(world.scenario, settings), world.profile)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("table", type=Path)
-    parser.add_argument("traces", type=Path)
-    parser.add_argument("--model", action="append", help="a model in the table; may be repeated")
+    parser.add_argument("fit", type=Path)
+    parser.add_argument("test", type=Path)
+    parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
+    parser.add_argument("--seeds", type=int, nargs="*", default=[], help="a training for each")
+    parser.add_argument("--algo", choices=("ppo", "dqn"), default="ppo")
+    parser.add_argument("--objectives", choices=OBJECTIVES, nargs="+", default=list(OBJECTIVES))
+    parser.add_argument("--devices", type=int, nargs="+", default=[1, 16])
     given = parser.parse_args()
-    print("| model | load | cost | against greedy, % | against queue-price, % | against queue-price-tuned, % |\n" + "|---" * 6 + "|")
-    changes = []
-    for model, name in itertools.product(given.model or [""], SCENARIOS):
-        scenario, profile = measured_world(given.table, model, given.traces, name)
-        held_out = HeldOut(with_queue_factors(scenario, profile), profile, None, NUM_EPISODES)
-        tuned = held_out.cost_model
-        own = held_out.costs_of(make_generalist(tuned))
-        rules = list(map(held_out.costs_of, (Greedy(tuned), QueuePrice(untuned(tuned)), QueuePrice(tuned))))
-        row = [-saving for costs in rules if (saving := saving_interval(list(own[:, None]), list(costs[:, None]))) is not None]
-        cells = [f"{100 * each.mean:+z.1f} [{100 * each.low:z.1f}, {100 * each.high:z.1f}]" for each in row]
-        print(f"| {profile.model} | `{name}` | {own.mean():.3f} | {' | '.join(cells)} |", flush=True)
-        changes.append([100 * each.mean for each in row])
-    print(f"| mean | | | {' | '.join(f'{mean:+z.1f}' for mean in np.mean(changes, axis=0))} |")
+    header = ["world", "objective", "devices", "tuned rule", "untuned rule", "generalist", *(f"seed {seed}" for seed in given.seeds)]
+    print(f"| {' | '.join(header)} |\n" + "|---" * len(header) + "|")
+    with tempfile.TemporaryDirectory() as folder:
+        rates = [write_uplinks(getattr(given, part), Path(folder, part)) for part in ("fit", "test")]
+        for num_devices, (name, world), objective in itertools.product(given.devices, load_worlds(given.table).items(), given.objectives):
+            fit, test = (on_uplink(make_case(world, objective, num_devices), rate) for rate in rates)
+            tuned = with_queue_factors(*fit)
+            catalogue = build_catalogue_costs(tuned, fit.profile)
+            sim = VectorSim(*test, NUM_CAMERAS // num_devices, decisions=catalogue.decisions, expected_error=True, pool_size=1)
+            costs, late = play(sim, QueuePrice(catalogue))
+            bundles = [train(tuned, fit.profile, algo=given.algo, seed=seed, out_dir=Path(folder, "run")).bundle for seed in given.seeds]
+            cells = [
+                describe(sim, one, costs)
+                for one in (QueuePrice(untuned(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles))
+            ]
+            print(f"| {name} | {objective} | {num_devices} | {costs.mean():.3f}; {late:.2%} | {' | '.join(cells)} |", flush=True)
 
 
 if __name__ == "__main__":

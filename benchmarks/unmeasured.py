@@ -28,6 +28,7 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.policy.generalist import generalist_for, within_profile
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.messages import Speed, Tier
+from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.topology import LinkConfig, Topology
@@ -71,10 +72,8 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
     )
     per_s = between(0.5, 30)
     deadline_s = 2.0 if rng.random() < 2 / 3 else between(0.15, 0.75)
-    workload = WorkloadConfig(
-        num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s, max_changed_answers=1
-    )
-    scenario = within_profile(Scenario(name="random", topology=topology, workload=workload), profile)
+    workload = WorkloadConfig(num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s)
+    scenario = within_profile(Scenario(name="random", topology=topology, workload=workload, goals=Goals(changed_answers=1)), profile)
     others = max(0.0, rng.uniform(-0.9, 0.9))
     return World(replace(scenario, background=with_edge_load(scenario, profile, others)), profile, speeds, per_s * device_s)
 
@@ -109,7 +108,7 @@ def main() -> None:
     worlds, rows = [], []
     for model_dir in given.model_dirs:
         reference = reference_profile(model_dir, PICTURE_CODECS)
-        bundle = generalist_for(reference, load_scenario("local", settings=["workload.max_changed_answers=1"]))
+        bundle = generalist_for(reference, load_scenario("local", settings=["goals.changed_answers=1"]))
         for _ in range(given.worlds):
             worlds.append(draw_world(reference, rng))
             rows.append(costs_in(worlds[-1], bundle))

@@ -123,6 +123,8 @@ TERMS: dict[str, Term] = {
 """Terms of a request, functions of `Quantities`.  Add new ones at the end."""
 JOB_TERMS: dict[str, Term] = {"loss": Term("loss_drop", lambda job: -job.loss_drop)}
 """Terms of the training job, functions of `JobProgress`."""
+CONSTRAINED = ("miss", "error", "uplink_bytes", "energy_joules")
+"""The quantities behind the goals.  Environments give their sums in `info["costs"]`, for constrained learning."""
 TRAINING_TERM = "training"
 """Name of the job's price in rewards and records."""
 ROUNDING_S = 1e-9
@@ -140,6 +142,11 @@ def price_terms(objective: Objective, quantities: object, terms: Mapping[str, Te
 def price(objective: Objective, quantities: Quantities[Any]) -> Any:
     """Price of requests: the sum of the terms, with the shape of the quantities.  Raises InvalidConfig like `price_terms`."""
     return sum_of(price_terms(objective, quantities), quantities)
+
+
+def price_miss(objective: Objective, deadline_s: float) -> float:
+    """The price of a request without an answer, apart from its energy and bytes; 1 if that is free.  It is the unit of other prices."""
+    return objective.latency_per_s * deadline_s + objective.miss + objective.error or 1.0
 
 
 def sum_of(terms: Mapping[str, Any], quantities: Quantities[Any]) -> Any:

@@ -98,9 +98,10 @@ class RawState:
     The edge's cores include its gain from batches.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
+    `prices` is float64 [3, N], as in Observation; None without goals.
     """
 
-    __slots__ = ("contention", "file_bytes", "job", "machines", "matrix", "max_similarity", "tensor_bytes")
+    __slots__ = ("contention", "file_bytes", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -146,6 +147,7 @@ class RawState:
         tensor_bytes: FloatArray | None = None,
         contention: FloatArray | None = None,
         machines: FloatArray | None = None,
+        prices: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -155,6 +157,7 @@ class RawState:
         self.tensor_bytes = tensor_bytes
         self.contention = contention
         self.machines = machines
+        self.prices = prices
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -175,7 +178,8 @@ class RawState:
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         own = _machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
-        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines)
+        prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
+        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -193,6 +197,7 @@ class RawState:
         limits = np.array([observation.max_similarity for observation in observations])
         contention = np.array(list(map(_contention, observations))).T
         machines = list(map(_machines, observations))
+        prices = np.array([observation.prices for observation in observations]).T
         return cls(
             matrix,
             job=np.concatenate(jobs, axis=1) if jobs else None,
@@ -201,20 +206,13 @@ class RawState:
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
             contention=contention if contention[:-1].any() else None,
             machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
+            prices=prices if prices.any() else None,
         )
 
     def part(self, columns: slice) -> RawState:
         """A range of the observations, without a copy."""
-        job = self.job
-        return RawState(
-            self.matrix[:, columns],
-            job[:, columns] if job is not None else None,
-            self.file_bytes[columns] if self.file_bytes is not None else None,
-            self.max_similarity[columns] if self.max_similarity is not None else None,
-            self.tensor_bytes[columns] if self.tensor_bytes is not None else None,
-            self.contention[:, columns] if self.contention is not None else None,
-            self.machines[:, columns] if self.machines is not None else None,
-        )
+        arrays = {name: getattr(self, name) for name in self.__slots__}
+        return RawState(**{name: array[..., columns] for name, array in arrays.items() if array is not None})
 
     @property
     def input_bytes(self) -> FloatArray | None:

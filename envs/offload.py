@@ -14,7 +14,17 @@ from gymnasium import spaces
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
-from drlctl.envs.objective import TERMS, TRAINING_TERM, JobProgress, Objective, OutcomeQuantities, OwnPrice, job_price, price_terms
+from drlctl.envs.objective import (
+    CONSTRAINED,
+    TERMS,
+    TRAINING_TERM,
+    JobProgress,
+    Objective,
+    OutcomeQuantities,
+    OwnPrice,
+    job_price,
+    price_terms,
+)
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
 from drlctl.envs.system import System, SystemStep
@@ -87,6 +97,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     |---|---|
     | `outcomes` | an `Outcome` for each request that ended since the last decision |
     | `reward_terms` | the reward by term |
+    | `costs` | the sums of `miss`, `error`, `uplink_bytes` and `energy_joules` of those requests, for constrained learning |
     | `decision`, `request_id` | the decision of this step and its request |
     | `observation` | the next request's observation in physical units, an `Observation`; None after the last one |
     | `is_success` | share of the episode's ended requests that were answered in time |
@@ -171,6 +182,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
             self._step = None
             info |= {"error": str(exc), "outcomes": (), "reward_terms": dict(self._terms), "is_success": self._success(), "waited_s": 0.0}
+            info["costs"] = dict.fromkeys(CONSTRAINED, 0.0)
             return self._observation(), 0.0, False, True, info
         outcomes = self._early + step.outcomes
         self._early = ()
@@ -179,6 +191,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self.cost_model.job is not None:
             terms[TRAINING_TERM] = -job_price(self.objective, JobProgress(step.loss_drop))
         info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._success(), "observation": step.observation}
+        info["costs"] = {name: float(sum(getattr(OutcomeQuantities(one), name) for one in outcomes)) for name in CONSTRAINED}
         info["waited_s"] = step.waited_s
         self._last = (decision, outcomes)
         self._show()

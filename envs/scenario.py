@@ -12,12 +12,13 @@ import msgspec
 
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
-from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, mean_rate_per_s
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, setting_tables
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
+from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import allowed_names, check_files
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
@@ -35,7 +36,7 @@ class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     halves both sides. They have no effect on models whose input is no picture."""
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough.
-    That may change answers, within `workload.max_changed_answers` if you set it."""
+    That may change answers, within `goals.changed_answers` if you set it."""
 
     def __post_init__(self) -> None:
         if "identity" not in self.codecs or len(set(self.codecs)) != len(self.codecs):
@@ -144,8 +145,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Requests of each device."""
     background: BackgroundConfig = BackgroundConfig()
     """Requests that other users send to the edge."""
+    goals: Goals = NO_GOALS
+    """The share of requests in time, the limit on changed answers, and budgets."""
     objective: Objective = Objective()
-    """Weights of the cost, which policies minimise."""
+    """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None
     """Factors of the queue price for device, uplink and edge. If absent, `drlctl train` and `evaluate` find them in the simulator."""
     fleet_factors: FleetFactors | None = None
@@ -164,6 +167,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Discovery and traces."""
 
     def __post_init__(self) -> None:
+        check_ranges(self.goals)
         if self.job is not None:
             check_beside(self.job, self.fit)
             if self.topology.num_devices > 1:
@@ -189,7 +193,15 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def allowance(self) -> Allowance:
         """The losses that the owner allows."""
-        return Allowance(self.workload.max_changed_answers, self.workload.allow_lossy, self.techniques.early_exit)
+        return Allowance(self.goals.changed_answers, self.workload.allow_lossy, self.techniques.early_exit)
+
+    @property
+    def episode_goals(self) -> Goals:
+        """The goals of an episode.  One that is shorter than the period gets its share of the budgets."""
+        goals = self.goals
+        share = min(self.workload.num_requests / mean_rate_per_s(self.workload) / goals.period_s, 1.0)
+        budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
+        return msgspec.structs.replace(goals, period_s=share * goals.period_s, **budgets)
 
     @property
     def num_devices(self) -> int:
@@ -273,6 +285,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             for rate in (topology[link]["rate"], topology[link]["down_rate"]):
                 if "path" in rate:
                     rate["path"] = Path(rate["path"]).name  # the digest must not depend on the folder
+                    del rate["from_start"]
         data = msgspec.json.encode([self.model, topology, *codecs])
         return hashlib.sha256(data).hexdigest()
 
@@ -326,7 +339,10 @@ def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file.  Raises InvalidConfig.
 
     Removes `relevance = ""` from the tables of the tiers.  It has no meaning, but run folders of version 0.1 contain it.
+    Earlier releases of a site have `goals.changed_answers` in [workload].
     """
+    if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
+        tables = changed(tables, {"goals": {"changed_answers": workload.pop("max_changed_answers")}})
     topology = tables.get("topology")
     for tier in topology.values() if isinstance(topology, dict) else ():
         if isinstance(tier, dict) and tier.get("relevance") == "":

@@ -12,7 +12,7 @@ from gymnasium.vector.utils import batch_space
 
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
-from drlctl.envs.objective import OwnPrice
+from drlctl.envs.objective import CONSTRAINED, OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict, action_space
 from drlctl.envs.scenario import Scenario
@@ -37,6 +37,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     |---|---|
     | `num_ended` | requests that ended in this step |
     | `num_answered` | those of them that were answered in time |
+    | `costs` | a dictionary with the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules` |
     | `loss_drop` | decrease of the training job's loss in this step |
     | `job_reward` | the part of the reward for `loss_drop` |
 
@@ -81,7 +82,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.scenario = scenario
         self.num_envs = num_envs
         self.cost_model = self.sim.cost_model
-        self._encoder = Encoder(self.cost_model)
+        self.encoder = Encoder(self.cost_model)
         self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
         self.single_action_space = action_space(self.cost_model, view)
@@ -118,6 +119,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         infos: dict[str, Any] = {
             "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
             "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(np.int64),
+            "costs": {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED},
             "loss_drop": step.loss_drop,
             "job_reward": step.job_reward,
         }
@@ -134,6 +136,6 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
     def _encode(self, raw: RawState) -> FeatureDict:
         self.raw = raw
-        self.features = self._encoder.encode(raw)
+        self.features = self.encoder.encode(raw)
         seen: FeatureDict = self._view(raw, self.features)  # an array if the user's view makes one
         return seen

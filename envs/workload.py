@@ -43,9 +43,6 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     max_similarity: Fraction = 1.0
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
-    max_changed_answers: Fraction | None = None
-    """Share of the answers of each class that may differ from those of the untouched model. A variant, exit or codec is used only if
-    `drlctl models show` has evidence that it keeps this limit; 1 allows all. Default: 0, but 1 for the models that come with drlctl."""
     allow_lossy: tuple[str, ...] = ()
     """Techniques that may be used whatever they change: variants such as `int8`, `exits`, and codecs such as `webp30` or `fp16-codec`."""
     inputs: InputsConfig = InputsConfig()

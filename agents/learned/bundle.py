@@ -8,6 +8,8 @@ finiteness of the tensors, and raises InvalidBundle if any is wrong.
 from __future__ import annotations
 
 import hashlib
+import logging
+import re
 import stat
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -42,15 +44,10 @@ _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 32 << 20
 """With the manifest, that fits into one message."""
-SCHEMA_OF_DIGEST = {
-    "9da0a073928c166b": "1",
-    "114a5fe686da2e7e": "1+job",
-    "b2a9ed00246cd857": "1+loading",
-    "e3a67330a343d5ae": "1+loading+job",
-}
-"""Some bundles name the features of version 1 by these digests.  Delete this table when that version ends."""
-_LOADING = "+loading"
-"""Some bundles of version 1 have a last feature for the time to load a model.  Nodes keep all models in memory, so it is 0, and dropped."""
+OLDER_FEATURES = re.compile(r"[12](\+loading)?(\+job)?|[0-9a-f]{16}")
+"""The names of earlier versions of the features."""
+
+log = logging.getLogger(__name__)
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,11 +85,6 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     """Policy -> mean cost per request on the same held-out simulated episodes.  `learned` is this bundle's policy."""
     digest: str = ""
     """SHA-256 of this manifest with this field empty.  Only fields that are in the file count, so that later versions can add some."""
-
-    @property
-    def features(self) -> str:
-        """`feature_schema` as `schema_of` names it, also if the bundle has a digest there."""
-        return SCHEMA_OF_DIGEST.get(self.feature_schema, self.feature_schema)
 
 
 class BundleFiles(NamedTuple):
@@ -280,10 +272,23 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
             f"{manifest.weights_sha256[:12]}; copy the bundle again"
         )
     arrays = _decode_weights(files.weights, _tensor_shapes(manifest), path)
-    if _LOADING in manifest.features:
-        arrays["candidate_weight"] = arrays["candidate_weight"][:, : len(CANDIDATE_FIELDS)].copy()
-        network = msgspec.structs.replace(manifest.network, candidate_size=len(CANDIDATE_FIELDS))
-        manifest = msgspec.structs.replace(manifest, network=network, feature_schema=schema_of(manifest.cost_model))
+    if manifest.feature_schema != schema_of(manifest.cost_model):
+        log.warning("%s was trained on older features, so it decides as the queue price; train or release it again", path)
+        return _reduce_to_rule(manifest, files)
+    return Bundle(manifest=manifest, arrays=arrays, files=files)
+
+
+def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
+    """A bundle of older features without its corrections, so that an upgraded site goes on serving."""
+    replace = msgspec.structs.replace
+    size = len(state_fields(manifest.cost_model))
+    manifest = replace(
+        manifest,
+        network=replace(manifest.network, state_size=size, candidate_size=len(CANDIDATE_FIELDS), prior_index=PRIOR_INDEX),
+        tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
+        feature_schema=schema_of(manifest.cost_model),
+    )
+    arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _tensor_shapes(manifest).items()}
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
@@ -335,12 +340,15 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
         )
     schema = schema_of(manifest.cost_model)
-    if (number := _number_of(manifest.features)) > _number_of(schema):
+    if (number := _number_of(manifest.feature_schema)) > _number_of(schema):
         raise InvalidBundle(newer_file_text(where, f"features {number} against {_number_of(schema)}"))
-    if manifest.features.replace(_LOADING, "") not in (schema, schema.replace("2", "1")):  # version 2 only predicts the same things better
-        raise InvalidBundle(f"{where} was trained on features {manifest.features[:40]}, expected {schema}; train the bundle again")
     num_state = len(state_fields(manifest.cost_model))
-    num_candidate = len(CANDIDATE_FIELDS) + manifest.features.count(_LOADING)
+    num_candidate = len(CANDIDATE_FIELDS)
+    if OLDER_FEATURES.fullmatch(manifest.feature_schema):
+        num_state = manifest.network.state_size
+        num_candidate = manifest.network.candidate_size
+    elif manifest.feature_schema != schema:
+        raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train the bundle again")
     job = manifest.cost_model.job
     if _sizes(manifest.network) != (num_state, num_candidate, PRIOR_INDEX):
         raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")

@@ -33,7 +33,7 @@ class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     kappa: Positive = 12.0
     """Initial logit for a prior cost of 1.  With a larger kappa, the untrained policy explores less."""
     reward_scale: Positive = 1.0
-    """Factor on all rewards, so that returns are near 1 in size."""
+    """Factor on all rewards.  Before it, they are scaled so that a request costs about 0.5."""
     shaping: bool = True
     """Whether rewards are shaped (agents/wrappers/shaping.py)."""
     learning_rate: Positive = 2e-3

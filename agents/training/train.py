@@ -14,7 +14,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.logger import Logger, configure
 
-from drlctl.agents.heuristics.generalist import generalist_start
+from drlctl.agents.heuristics.generalist import generalist_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.hardware import hardware_of
@@ -26,6 +26,7 @@ from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
+from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.device_steps import DeviceSteps
@@ -35,8 +36,9 @@ from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import build_catalogue_costs, decisions_digest
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import PRIOR_INDEX, schema_of, state_fields
+from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, USUAL_COST, schema_of, state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import event_driven_features, training_steps
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -101,7 +103,7 @@ def train(
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
     give the same network.  The share `training.varied_share` of the training and of that comparison has other links and loads.
-
+    Under goals, rewards and scores include the prices of `fix_prices`.
     `start`: the first weights of the policy for requests, such as `Bundle.weights`; they may be from another catalogue, and their width and
     activation replace those of `config`.  By default `config.network.start` decides.
 
@@ -125,7 +127,8 @@ def train(
     num_held_out = num_held_out or scenario.episodes_like(NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
     num_evaluations = num_evaluations or scenario.episodes_like(NUM_EVALUATIONS)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
-    held_out = best_fixed_tau(HeldOut(scenario, profile, chosen, num_held_out))
+    held_out = best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
+    released = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
     scores = reference_costs(held_out)
     env = OffloadVectorEnv(
@@ -140,17 +143,18 @@ def train(
     usual_cost = scores["queue-price"]
     if scenario.job is not None:
         usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
+    unit = (usual_cost + LEAST_RISK * price_miss(scenario.objective, cost_model.deadline_s)) / USUAL_COST
     start = start or _default_start(settings.network, cost_model)
     if fleet.num_devices > 1:
-        steps = SB3VecEnv(RequestEnv(DeviceSteps(env), cost_model))
+        steps = SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model))
         agent = make_agent(steps, settings, seed, start, fleet)
     else:
         request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
-        agent = make_agent(scaled(request_env, settings.reward_scale, usual_cost), settings, seed, start)
+        agent = make_agent(scaled(request_env, settings.reward_scale / unit, usual_cost), settings, seed, start)
     job = cost_model.job
     untrained = untrained_taus(cost_model, seed) if job is not None else None
     tau_steps = 0 if job is None else timesteps * (1 if event_driven_features(scenario) else TAU_STEPS_FACTOR)
-    manifest = _manifest(agent, cost_model, _provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
+    manifest = _manifest(agent, released, _provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
     folder = TrainingFolder(out_dir)
     requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps)
     eval_callback = EvalCallback(
@@ -239,7 +243,7 @@ def make_agent(
 def _default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
     if network.start == "rule":
         return None
-    start = generalist_start(cost_model)
+    start = generalist_network(cost_model)
     return start if (start.shape.hidden_size, start.shape.activation) == (network.hidden_size, network.activation) else None
 
 

@@ -55,7 +55,7 @@ class HeldOut:
             pool_size=num_episodes,
             varied_share=varied_share,
         )
-        self._encoder = Encoder(self._sim.cost_model)
+        self.encoder = Encoder(self._sim.cost_model)
         self._seeds = np.arange(first_seed, first_seed + num_episodes)
 
     @property
@@ -68,7 +68,7 @@ class HeldOut:
 
         `with_job` subtracts the reward for the training job's progress, which can make a cost negative.
         """
-        return self._run(lambda raw: choose(self._encoder.encode(raw)), with_job)
+        return self._run(lambda raw: choose(self.encoder.encode(raw)), with_job)
 
     def costs_of(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
         """The same for a policy whose decisions are among those of the simulator.

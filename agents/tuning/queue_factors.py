@@ -19,6 +19,7 @@ from functools import partial
 import msgspec
 import numpy as np
 
+from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
@@ -71,10 +72,12 @@ def with_queue_factors(
     """
     if scenario.queue_factors is not None or scenario.fleet_factors is not None:
         return scenario
+    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
+    priced = fix_prices(scenario, profile, decisions)
     if scenario.topology.num_devices > 1:
-        queue_factors, fleet_factors = tuned_fleet_factors(scenario, profile, decisions, varied_share)
+        queue_factors, fleet_factors = tuned_fleet_factors(priced, profile, decisions, varied_share)
         return msgspec.structs.replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return msgspec.structs.replace(scenario, queue_factors=tuned_factors(scenario, profile, decisions, varied_share))
+    return msgspec.structs.replace(scenario, queue_factors=tuned_factors(priced, profile, decisions, varied_share))
 
 
 def tuned_factors(

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.cost.fleet_price import FleetPrice
+from drlctl.envs.cost.predictor import price_delay
 from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 
@@ -39,8 +40,10 @@ class SortedSteps(NamedTuple):
 class DeviceSteps(OffloadWrapper):
     """Wraps an OffloadVectorEnv, and records its steps until `take_steps`."""
 
-    def __init__(self, env: OffloadVectorEnv) -> None:
+    def __init__(self, env: OffloadVectorEnv, unit: float = 1.0) -> None:
+        """`unit`: the recorded costs are divided by it."""
         super().__init__(env)
+        self._unit = unit
         self._fleet = env
         self._requests_per_device = env.scenario.workload.num_requests
         self._price = FleetPrice(env.cost_model, np.float64)
@@ -65,7 +68,10 @@ class DeviceSteps(OffloadWrapper):
         ids = self._fleet.sim.request_ids
         self._earlier.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
         self._step_of[self._envs, ids] = len(self._prices)
-        self._prices.append(self._price.of_others(self._fleet.raw, self._price.factors)[actions, self._envs])
+        raw = self._fleet.raw
+        objective = self._fleet.cost_model.objective
+        per_s = price_delay(objective.latency_per_s, objective.miss + objective.error, raw.deadline_s)
+        self._prices.append(per_s * self._price.of_others(raw, self._price.factors)[actions, self._envs])
         result = super().step(actions)
         ended = self._fleet.ended
         self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))
@@ -80,6 +86,6 @@ class DeviceSteps(OffloadWrapper):
         steps, envs = np.nonzero(earlier >= 0)
         following = np.full(costs.shape, -1)
         following[earlier[steps, envs], envs] = steps
-        taken = SortedSteps(costs + self._prices, following)
+        taken = SortedSteps((costs + self._prices) / self._unit, following)
         self._begin()
         return taken

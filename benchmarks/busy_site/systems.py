@@ -160,7 +160,7 @@ class DrlctlSystem:
         shutil.rmtree(self._folder, ignore_errors=True)
         options = ["--name", "first", "--address", self._machines.network.place("edge")]
         if self._name == "drlctl-lossy":
-            options += ["--set", "workload.max_changed_answers=1"]
+            options += ["--set", "goals.changed_answers=1"]
         process = self._machines.start("first", sys.executable, "-m", "drlctl", "init", model, *options, is_read=True)
         if not any(b"drlctl status" in line for line in process.stdout or ()):
             sys.exit(f"error: the site did not start; see {self._machines.work}/first.log")

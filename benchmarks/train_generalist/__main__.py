@@ -25,8 +25,8 @@ from stable_baselines3.common.logger import Logger
 
 from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
-from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS
-from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.generalist import WEIGHTS
+from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
@@ -36,9 +36,10 @@ from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import PRIOR_INDEX, STATE_FIELDS, Features
+from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, STATE_FIELDS, USUAL_COST, Encoder, Features
 from drlctl.envs.features.view import AllFeatures
 from drlctl.envs.make import shipped_profile, shipped_profiles
+from drlctl.envs.objective import price_miss
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -58,7 +59,7 @@ FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
 IGNORED = (
     "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
-    "edge_reachable", "cloud_reachable", "deadline",
+    "cloud_reachable", "deadline",
 )  # fmt: skip
 """State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random worlds."""
 _FOR_VALUES = [field.name for field in STATE_FIELDS].index("deadline")
@@ -82,8 +83,9 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged
             continue
         if len(world.decisions) > 1:
             held_out = HeldOut(*world, NUM_EPISODES)
-            rule_cost = float(held_out.costs_of(QueuePrice(held_out.cost_model)).mean())
-            if rule_cost < 0.75 * COST_OF_MISS:
+            held_out.encoder = Encoder(untuned(held_out.cost_model))
+            rule_cost = float(held_out.costs_of(QueuePrice(held_out.encoder.cost_model)).mean())
+            if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s):
                 yield Judged(world, held_out, rule_cost)
 
 
@@ -92,7 +94,7 @@ class WithRuleCost(AllFeatures):
 
     def __init__(self, rule_cost: float, cost_model: CostModel) -> None:
         super().__init__(cost_model)
-        self._rule_cost = rule_cost
+        self._rule_cost = rule_cost / price_miss(cost_model.objective, cost_model.deadline_s)
 
     def __call__(self, raw: RawState, features: Features) -> FeatureDict:
         """See View."""
@@ -104,7 +106,8 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
     env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
-    scale = 0.5 / max(rule_cost, 0.2)
+    env.encoder = Encoder(untuned(env.cost_model))
+    scale = USUAL_COST / (rule_cost + LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
     return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: (rule_cost + rewards) * scale)
 
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.agents.heuristics.generalist import common_objective
 from drlctl.agents.heuristics.selection import is_plain
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import allowed_decisions, build_cost_model
@@ -23,6 +22,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS
+from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
@@ -30,6 +30,8 @@ from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 
 NUM_CANDIDATES = 16
 """Largest number of decisions in a world.  Fewer than usual make training faster, and the scorer works for any number."""
+BATCHING_SHARE = 0.02
+"""Few worlds have an edge that batches, because they need the slow event-driven simulator."""
 
 
 class World(NamedTuple):
@@ -43,13 +45,13 @@ class World(NamedTuple):
 def draw_world(profile: Profile, rng: np.random.Generator) -> World:
     """A random world for a network like that of the profile.  Raises InvalidConfig if no decision can meet its deadline.
 
-    A third of the worlds have one variant and one exit, as most published tables do.  A fifth have no cloud.
+    A third of the worlds have one variant and one exit, as most published tables do.  A third have no cloud.
     """
     scenario, changed = _draw_scenario(profile, rng)
     decisions: Sequence[Decision] = allowed_decisions(changed, scenario)
     if rng.random() < 1 / 3:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
-    if rng.random() < 1 / 5:
+    if rng.random() < 1 / 3:
         decisions = [each for each in decisions if each.cuts[1] == changed.end(each)]
     return World(scenario, changed, build_catalogue(build_cost_model(changed, scenario, decisions), NUM_CANDIDATES, samples=1000).decisions)
 
@@ -62,33 +64,36 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
 
     changed = _other_network(profile, rng)
     device_s = between(0.015, 1.5)
-    edge_s = device_s / between(2, 20)
-    deadline_s = device_s * (between(1, 8) if rng.random() < 0.9 else between(8, 200))
+    batches = rng.random() < BATCHING_SHARE
+    num_devices = int(between(2, 24)) if rng.random() < 0.3 else 1
+    edge_s = device_s / between(1.5, 20)
+    deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
-    rate = input_bytes / (device_s * between(0.03, 4))
+    rate = input_bytes / (device_s * between(0.01, 3))
     fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
-    period_s = deadline_s * between(0.03, 1.5)
+    period_s = deadline_s * between(0.05, 4)
     cellular = CellularRate(
         median_bytes_per_s=rate,
-        sigma=rng.uniform(0, 1.7),
+        sigma=max(0.0, rng.uniform(-0.3, 1.6)),
         memory_s=deadline_s * between(0.5, 80),
-        fade_every_s=deadline_s * between(15, 300),
+        fade_every_s=deadline_s * between(20, 600),
         fade_s=deadline_s * between(0.5, 20),
-        fade_factor=between(0.01, 1),
+        fade_factor=min(1.0, between(1e-4, 20)),
     )
     trip_s = min(deadline_s, 8 * device_s)
     topology = Topology(
+        num_devices=num_devices,
         telemetry_period_s=min(max(period_s, 0.005), 2.0),
         radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))] if rng.random() < 0.1 else RadioPower(),
         device=TierConfig(full_model_s=device_s),
-        edge=TierConfig(full_model_s=edge_s),
+        edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 2, 4])), batching=BatchingConfig(max_batch=8 if batches else 1)),
         cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
         uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
         wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
-    calm = between(0.3, 6) / max(device_s, deadline_s / 8)
+    calm = between(0.15, 5) / max(device_s, deadline_s / 8)
     burst = calm * between(1, 3)
-    others = (rng.random() < 0.8) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    others = (rng.random() < 0.6) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
     is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
     return pair(
         Scenario(
@@ -96,7 +101,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
             model=profile.model,
             topology=topology,
             workload=WorkloadConfig(
-                num_requests=int(between(100, 300)),
+                num_requests=100 // num_devices if batches else int(between(100, 300) / math.sqrt(num_devices)),
                 rate_per_s=calm,
                 burst_rate_per_s=burst,
                 calm_s=deadline_s * between(2, 20),
@@ -110,14 +115,12 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
                 calm_s=deadline_s * between(1.5, 12),
                 burst_s=deadline_s * between(1, 6),
             ),
-            objective=common_objective(
-                Objective(
-                    latency_per_s=between(0.3, 3) / deadline_s,
-                    miss=between(0.3, 3),
-                    error=between(0.7, 5),
-                    energy_per_joule=between(0.002, 0.04) / device_s,
-                ),
-                deadline_s,
+            objective=Objective(
+                latency_per_s=(rng.random() < 0.9) * between(0.3, 3) / deadline_s,
+                miss=between(0.3, 3) if rng.random() < 0.5 else between(3, 300),
+                error=between(0.7, 30),
+                energy_per_joule=(between(0.002, 0.04) if rng.random() < 0.8 else between(0.04, 1)) / device_s,
+                uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
             ),
         ),
         changed,

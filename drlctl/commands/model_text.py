@@ -119,7 +119,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     bounds = [each.bound for name, each in built.lossy_choices.items() if each.bound < 1 and not name.endswith(CODEC_SUFFIX)]
     if bounds and not built.models:
         print_text("To allow all choices up to a bound:")
-        print_text(f"  --set workload.max_changed_answers={min(bounds):g}")
+        print_text(f"  --set goals.changed_answers={min(bounds):g}")
     print_text("To allow a technique, whatever it changes (list several to combine them):")
     for name in sorted({name for each in choices for name in each.techniques}):
         line = f"  --set 'workload.allow_lossy=[\"{name}\"]'"

@@ -92,6 +92,7 @@ class Candidate:
         """Count a request for the trial, without the cost of the wrong answers that its version gives at its best.
 
         Two versions may have been tested on different examples.  And a large constant would hide that one of them is much slower.
+        The prices of the device's budgets count, up to the cost of a miss.
         """
         model = origin.observation.model
         if self.trial is None or model not in self._tested:
@@ -101,5 +102,8 @@ class Candidate:
         cost = comparer.cost(ended)
         if ended.status == "ok":
             cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)
+            _, per_byte, per_joule = origin.observation.prices
+            of_budgets = min(per_byte * ended.link_bytes[0] + per_joule * ended.energy_joules, 1.0)
+            cost += of_budgets * objective.price_miss(comparer.cost_model.objective, comparer.cost_model.deadline_s)
         is_decided = origin.reason not in FAILURES_OF_POLICY
         self.trial.add(device, model, origin.turn, cost, has_failed=ended.status != "ok", is_decided=is_decided)

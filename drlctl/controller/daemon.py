@@ -168,6 +168,7 @@ class Daemon:
         """The content of /metrics."""
         self.metrics.set_policies(self._list_policies())
         self.metrics.drift(self._supervisor.drift.values())
+        self.metrics.set_goals(self._supervisor.goals)
         self.metrics.troubled.set(len(troubles_of(self._supervisor, self._registry)))
         return self.metrics.exposition()
 

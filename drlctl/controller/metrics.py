@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Collection, Iterable
 
@@ -9,6 +10,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollecto
 
 from drlctl.controller.limits import Limits
 from drlctl.runtime.messages import PARTS, Drift, Reason
+from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES, GoalSummary
 
 REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
@@ -70,11 +72,13 @@ class Metrics:
         self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `site.max_drift`", registry=self.registry)
         troubled = "Devices that cannot use a release, or whose policy fails"
         self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
+        self._goals = Gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"), registry=self.registry)
         self.limits = Limits(self.registry)
         tested = "Releases: kept or rolled back after their trial, or refused untested"
         candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
         self.drift(())
+        self.set_goals(())
 
     def drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
         """Set the drift, given for each device."""
@@ -83,6 +87,12 @@ class Metrics:
         for part in PARTS:
             ratios = [drift.ratio for device in devices for drift in device if drift.part == part]
             self._drift.labels(part).set(max(ratios, key=lambda ratio: abs(math.log(ratio)), default=math.nan))
+
+    def set_goals(self, goals: Iterable[GoalSummary]) -> None:
+        """Set the numbers of devices."""
+        counts = {goal.worst.name: goal.num_devices for goal in goals}
+        for name, state in itertools.product(GOAL_NAMES, GOAL_STATES):
+            self._goals.labels(name, state).set(counts.get(name, {}).get(state, 0))
 
     def set_policies(self, digests: dict[str, str]) -> None:
         """Set the policies in use, by model."""

@@ -57,6 +57,8 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     """Digest of the policy that had the request."""
     ended: Ended
     cost: float = 0.0
+    num_omitted: int = 0
+    """Requests just before it that the device has not reported."""
 
 
 class Recorder:

@@ -49,6 +49,7 @@ def with_devices(report: ControllerReport, supervisor: Supervisor, registry: Reg
         drift=dict(list(drifting.items())[:REPORTED_DEVICES]),
         device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
         rollout=supervisor.view,
+        goals=supervisor.goals,
         num_devices=len(supervisor.devices),
         num_troubled=len(troubles),
         num_drifting=len(drifting),

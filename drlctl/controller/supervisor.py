@@ -38,6 +38,7 @@ from drlctl.runtime.messages import (
     Rollout,
     RolloutView,
 )
+from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.site.releases import NUM_KEPT, RolloutMode, RolloutState
 
 SILENT_S = 10.0
@@ -114,6 +115,11 @@ class Supervisor:
         return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text
 
     @property
+    def goals(self) -> tuple[GoalSummary, ...]:
+        """How the devices stand with each goal."""
+        return summarise_goals({device.name: device.report.goals for device in self.devices.copy().values()})
+
+    @property
     def troubles(self) -> dict[str, str]:
         """Name of a device -> why it does not decide as it should, as in PolicyView."""
         return {device.name: device.trouble for device in self.devices.copy().values() if device.trouble}
@@ -142,6 +148,11 @@ class Supervisor:
         if device.trouble and (known is None or not known.trouble):
             self._tell("a device does not decide as it should", "reason", f"{device.name} {device.trouble}", "warning", device.name)
         self._tell_drift(device, known.report.drift if known is not None else ())
+        states = {goal.name: goal.state for goal in known.report.goals} if known is not None else {}
+        for goal in report.goals:
+            if goal.state != states.get(goal.name, "met"):
+                text = f"{goal.name} on {device.name}: {goal.describe()}"
+                self._tell(f"a goal is {goal.state}", "goal", text, "info" if goal.state == "met" else "warning", device.name)
         if report.ended and is_behind and not self._roster.take_turn(device):
             self.limits.reach("time", at_s)
         elif report.ended:
@@ -202,7 +213,7 @@ class Supervisor:
         report = device.report
         origins = report.origins_by_id
         candidate = self._candidate
-        recorded = []
+        recorded: list[Recorded] = []
         for ended in report.ended:
             origin = origins.get(ended.request_id)
             loaded = self.loaded
@@ -235,6 +246,7 @@ class Supervisor:
                         digest=origin.digest,
                         ended=ended,
                         cost=cost,
+                        num_omitted=0 if recorded else report.num_omitted,
                     )
                 )
         if self._recorder is not None:

@@ -12,6 +12,7 @@ import msgspec
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
 
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, PARTS, LatencyCounts, Status, StatusReport
+from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES
 
 LIVE_S = 5.0
 """Time without a status after which the node counts as hung.  One is due each second."""
@@ -24,6 +25,7 @@ EVENTS: dict[str, str] = {
     "loss_not_allowed": "A decision could have changed more answers than the owner allows, and was replaced.",
     "decided_again": "A node above lost, refused or failed a request, which was then decided again.",
     "overdue": "The answer from above was overdue, so the device began to compute the request too.",
+    "audits": "The device computed a request again, to see whether a lossy choice changes its answer.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",
     "refused_deadline": "A request was refused, because its deadline was too short even without waiting.",
@@ -187,6 +189,20 @@ NODE_METRICS = (
         lambda report: [
             ((one.model, one.variant, str(one.exit), one.place, one.decided_by, one.status), one.num_requests) for one in report.decisions
         ],
+    ),
+    NodeMetric(
+        "drlctl_device_goal_ratio",
+        "gauge",
+        "Device only: the value of a goal in the last period, over its limit",
+        {"goal": GOAL_NAMES, "state": GOAL_STATES},
+        lambda report: [((goal.name, goal.state), goal.value / goal.limit) for goal in report.goals],
+    ),
+    NodeMetric(
+        "drlctl_device_goal_price",
+        "gauge",
+        "Device only: what a goal adds to the cost of a miss, a byte or a joule, in multiples of the cost of a miss",
+        {"goal": GOAL_NAMES},
+        lambda report: [((goal.name,), goal.price) for goal in report.goals],
     ),
     NodeMetric(
         "drlctl_device_policy_info",

@@ -82,6 +82,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         config,
         other_edges=tuple(address for address in options.servers or () if address in known),
         edges_in_keyring=reaches_all,
+        ledger=str(folder / "ledger.json"),
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
@@ -129,7 +130,7 @@ class SiteConfigurator:
     def read_limits(description: str) -> RequestLimits:
         """The limits in a description.  Raises InvalidConfig."""
         scenario = parse_description(description)
-        return RequestLimits(scenario.workload.deadline_s, scenario.workload.max_similarity, scenario.allowance)
+        return RequestLimits(scenario.workload.deadline_s, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
 
     def follow_membership(self, newer: Machine) -> None:
         """Start again if the new membership changes the configuration."""

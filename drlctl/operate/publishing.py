@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 
 POLICY_KEYS = (
     "objective.*",
+    "goals.*",
     "workload.*",
     "techniques.*",
     "*_factors*",

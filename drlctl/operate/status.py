@@ -11,6 +11,7 @@ from drlctl.monitoring.route_map import losses, route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
+from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.runtime.protocol.identity import other_version_text
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -38,6 +39,7 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What does not work, the worst first."""
     routes: RouteMap = RouteMap()
     """Which devices use which edges.  If it comes from the controller, it counts the requests of the last 10 s."""
+    goals: tuple[GoalSummary, ...] = ()
 
     @property
     def nodes(self) -> dict[str, StatusReport]:
@@ -111,8 +113,11 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     stopping = [f"{name} is stopping" for name, report in named.items() if not isinstance(report, Silent) and report.stopping]
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     routes = _routes(named)
+    asked = {name: report.goals for name, report in named.items() if isinstance(report, StatusReport) and report.tier == "device"}
+    goals = next((report.goals for report in controllers if report.num_devices > len(asked)), summarise_goals(asked))
     return SystemStatus(
         processes=named,
+        goals=goals,
         routes=routes,
         problems=(
             *down,
@@ -125,6 +130,7 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
             *_unloaded(named),
             *_troubles(named),
             *(f"and {rest} more with a fault" for report in controllers if (rest := report.num_troubled - len(report.troubles)) > 0),
+            *(goal.describe() for goal in goals if goal.worst.state != "met"),
             *_drifts(named),
             *(f"and {rest} more with drift" for report in controllers if (rest := report.num_drifting - len(report.drift)) > 0),
         ),
@@ -185,7 +191,7 @@ def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:
     processes = {
         name: _recent(report, earlier.get(name)) if isinstance(report, StatusReport) else report for name, report in now.processes.items()
     }
-    return SystemStatus(processes=processes, problems=now.problems, routes=_routes(processes))
+    return msgspec.structs.replace(now, processes=processes, routes=_routes(processes))
 
 
 def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:

@@ -26,6 +26,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     nodes = list(status.nodes.values())
     devices = [node for node in nodes if node.tier == "device"]
     _print_text(status.problems or ["everything works"], file)
+    _print_text([goal.describe() for goal in status.goals if goal.worst.state == "met"], file)
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
     for grid in (_nodes(status), _links(nodes, has_map=has_map), *([_edge_grid(status.routes)] if has_map else [])):
         if grid.rows:

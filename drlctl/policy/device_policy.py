@@ -13,6 +13,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -27,7 +28,7 @@ from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
-from drlctl.runtime.errors import InvalidBundle, InvalidDecision
+from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
@@ -45,7 +46,11 @@ class RunningPolicy:
     def __init__(self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, chooser: Chooser | ChooserProcess | None = None) -> None:
         """`chooser`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
         self.digest = policy.digest
+        self.decisions = policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
+        self._policy = policy
+        self._max_drift = max_drift
+        self._allowance: Allowance | None = None
         self._network = BundlePolicy(policy.bundle)
         self._chooser = chooser
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
@@ -56,6 +61,18 @@ class RunningPolicy:
         """The last error, if the policy has lately failed often; else empty."""
         errors = [error for error in self._errors if error]
         return errors[-1] if len(errors) > MAX_FAILED else ""
+
+    def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
+        """Choose only what this allows.  A class or an agent keeps its catalogue, and the fallback replaces what is not allowed."""
+        if allowance == self._allowance:
+            return
+        self._allowance = allowance
+        catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
+        if catalogue.decisions != self.fallback.cost_model.decisions:
+            self.fallback = DriftWatch(catalogue, self._max_drift)
+            if isinstance(self._chooser, Chooser):
+                with suppress(InvalidInput):  # the rule needs a withdrawn choice, so the fallback decides
+                    self._chooser = Chooser(self._policy.chooser, _keep_allowed(self._policy.cost_model, manifest, allowance), catalogue)
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request.  Raises nothing."""
@@ -136,14 +153,16 @@ class PolicyLoader:
             raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
         policy.bundle.check_built(manifest)
         catalogue = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
-        policy = policy._replace(bundle=policy.bundle.fitted(catalogue))
-        if not policy.chooser:
-            return RunningPolicy(policy, max_drift)
         decisions = _keep_allowed(policy.cost_model, manifest, allowance)
+        chooser: Chooser | ChooserProcess | None = None
         if find_rule(policy.chooser):
-            return RunningPolicy(policy, max_drift, Chooser(policy.chooser, decisions, catalogue))
-        target = find_allowed(policy.chooser, self._config.allowed_policies)
-        return RunningPolicy(policy, max_drift, ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s))
+            chooser = Chooser(policy.chooser, decisions, catalogue)
+        elif policy.chooser:
+            target = find_allowed(policy.chooser, self._config.allowed_policies)
+            chooser = ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s)
+        running = RunningPolicy(policy, max_drift, chooser)
+        running.keep_to(manifest, allowance)
+        return running
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
@@ -151,5 +170,4 @@ def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowanc
     allowed = [decision for decision in cost_model.decisions if allowance.allows(manifest, decision)]
     if len(allowed) == cost_model.num_decisions:
         return cost_model
-    log.warning("only %d of the policy's %d decisions keep to the allowed losses", len(allowed), cost_model.num_decisions)
     return cost_model.restrict(allowed)

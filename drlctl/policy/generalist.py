@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.envs.cost.catalogue import catalogue_for_any_machines
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import PICTURE_CODECS, find_techniques
+from drlctl.runtime.artifacts.losses import EXITS, PICTURE_CODECS, find_techniques
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -83,9 +83,15 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
         return general
     tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
     fresh = general.bundle.manifest
-    learned = {name: getattr(trained.cost_model, name) for name in LEARNED_FIELDS}
-    manifest = replace(trained, cost_model=replace(fresh.cost_model, **learned), catalogue_digest=fresh.catalogue_digest, scores={})
+    manifest = replace(
+        trained, cost_model=keep_learned(trained.cost_model, fresh.cost_model), catalogue_digest=fresh.catalogue_digest, scores={}
+    )
     return follow_prices(general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)), scenario, tell)
+
+
+def keep_learned(trained: CostModel, fresh: CostModel) -> CostModel:
+    """The fresh cost model, with the LEARNED_FIELDS of the trained one."""
+    return replace(fresh, **{name: getattr(trained, name) for name in LEARNED_FIELDS})
 
 
 def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
@@ -105,8 +111,9 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
 
 
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
-    """The cost model of a reference profile, with all decisions that the scenario allows."""
-    built = build_cost_model(profile, within_profile(scenario, profile))
+    """The cost model of a reference profile, with all decisions that the scenario allows, or that a device's audits may allow."""
+    within = within_profile(scenario, profile)
+    built = build_cost_model(profile, within, allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
@@ -126,7 +133,9 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
     full = profile.variants[profile.full_variant]
-    wants_exits = scenario.techniques.early_exit or profile.models
+    wants_exits = (
+        scenario.techniques.early_exit or profile.models or scenario.allowance.watched_share or EXITS in scenario.workload.allow_lossy
+    )
     techniques = Techniques(
         codecs=("identity", *itertools.filterfalse(is_for_pictures, full.codecs)),
         picture_codecs=tuple(filter(is_for_pictures, full.codecs)),

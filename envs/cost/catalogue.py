@@ -28,6 +28,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.accounts import BYTE_PRICE, JOULE_PRICE, MISS_RANGE, PRICE_RANGE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -183,6 +184,9 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
     factors = {name: factor.astype(np.float32) for name, factor in prices.factors.items()}
     per_s = prices.per_s.astype(np.float32)
     predictor = Predictor(cost_model, np.float32)
+    if cost_model.has_prices:
+        highest = np.array([[MISS_RANGE], [BYTE_PRICE * PRICE_RANGE], [JOULE_PRICE * PRICE_RANGE]])
+        raw.prices = highest / _log_uniform(rng, 1.0, PRICE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
     shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
     firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]
@@ -195,6 +199,8 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
         cost = device_s * on_device + timeline.sending * on_uplink + edge_s * on_edge
         for name, term in price_terms(cost_model.objective, predictor.quantities(timeline)).items():
             cost += factors[name][part] * term
+        if cost_model.has_prices:
+            cost += predictor.price_goals(timeline)
         if cost_model.num_exit_paths > cost_model.num_decisions:
             cost = np.add.reduceat(cost * shares, firsts, axis=0)
         yield np.where(predictor.allowed(block).T, cost, np.float32(_UNREACHABLE_COST))

@@ -60,10 +60,9 @@ class FleetPrice:
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         self._cost_model = cost_model
-        objective = cost_model.objective
         edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
-        self._of_miss = ((objective.miss + objective.error) * (cost_model.mean("uplink_bytes")[:, None] > 0)).astype(dtype)
+        self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """Those of the cost model."""
 
@@ -78,10 +77,10 @@ class FleetPrice:
         return lost_s
 
     def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
-        """[D, N] the price of a miss that is not predicted.  `margin` [N] is a share of the deadline.
+        """[D, N] the probability of a miss that is not predicted.  `margin` [N] is a share of the deadline.
 
-        The probability is a half at the deadline, and falls by a factor of e with each margin before it.
+        It is a half at the deadline, and falls by a factor of e with each margin before it.
         """
         spare = np.maximum(deadline_s - latency_s, 0.0) / (margin * deadline_s + _NO_MARGIN_S)
-        prices: FloatArray = self._of_miss * (margin > 0) * (1 - miss) * np.exp(-spare) / 2
-        return prices
+        risk: FloatArray = self._sends * (margin > 0) * (1 - miss) * np.exp(-spare) / 2
+        return risk

@@ -27,6 +27,7 @@ from drlctl.envs.cost.ranges import LinkRange, link_range, shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import similarity_of
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
@@ -82,7 +83,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] bytes from the device on the wire, header included; 0 if nothing leaves it."""
     wan_bytes: tuple[float, ...]
     expected_error: tuple[float, ...]
-    """[V] 1 - accuracy, measured on `split`."""
+    """[V] 1 - accuracy, measured on `split`.  Changes within `goals.changed_answers` do not count."""
     leakage: tuple[float, ...]
     """[V] 1 if the raw input leaves the device, 0 if nothing does, else the distance correlation of the sent tensors with it."""
     memory_bytes: tuple[float, ...]
@@ -137,6 +138,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] of a task: the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
     reference_s: tuple[tuple[str, tuple[float, ...]], ...] = ()
     """Variant -> reference seconds of each stage and then of each head.  Only with them, it follows the speeds of single stages."""
+    has_prices: bool = False
+    """Whether goals add prices to the objective, so that a catalogue needs frugal decisions too."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -315,9 +318,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return {decision: index for index, decision in enumerate(self.decisions)}
 
 
-def allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
+def allowed_decisions(profile: Profile, scenario: Scenario, allowance: Allowance | None = None) -> tuple[Decision, ...]:
     """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
-    allowance = scenario.allowance
+    allowance = allowance or scenario.allowance
     allowance.check(profile)
     valid = tuple(each for each in valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
@@ -372,6 +375,8 @@ def build_cost_model(
     exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in exit_paths_of(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
+    if scenario.allowance.watched_share and not scenario.workload.allow_lossy:
+        per_exit_path["expected_error"] = (1 - profile.variants[profile.full_variant].accuracy[split][-1],) * len(exit_paths)
     topology = scenario.topology
     job = training_job(scenario, profile)
     return CostModel(
@@ -402,6 +407,7 @@ def build_cost_model(
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
         joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
         models=profile.models,
+        has_prices=scenario.goals.has_prices,
         late_error=tuple(late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
     )
 

@@ -21,6 +21,7 @@ These are computed for each exit path (envs/cost/exit_paths.py).  Latency, proba
 over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
+The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
 A late cascade also ends then, but with the answer of its first model, if the device has computed that in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
@@ -54,11 +55,12 @@ from drlctl.envs.cost.latency import (
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
-from drlctl.envs.objective import Objective, is_linear, price
+from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.energy.model import request_energy_joules
 from drlctl.runtime.energy.radio import waking
 from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages.telemetry import NO_PRICES
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -155,6 +157,8 @@ class Timeline:
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
         self.contended: RawState | None = None
         """The states, if they have any contention."""
+        self.goal_prices: Any = NO_PRICES
+        """Those of a miss, a byte and a joule in the unit of the objective, each [N] or 0."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -189,6 +193,7 @@ class Predictor:
         self._plain = np.array([_find_plain(cost_model, decision) for decision in cost_model.decisions])
         objective = cost_model.objective
         self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
+        self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _without_links(cost_model)
@@ -217,6 +222,7 @@ class Predictor:
             timeline = self._mixed[raw.matrix.shape[1]]
             np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
             timeline.contended = exit_paths.contended
+            timeline.goal_prices = exit_paths.goal_prices
         if self._overloaded_gap_s and timeline.inputs["mean_gap_s"].min() < self._overloaded_gap_s:
             self._relieve(timeline)
         return timeline
@@ -268,7 +274,19 @@ class Predictor:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
         else:
             timeline.cost[:] = price(self.cost_model.objective, self.quantities(timeline))
+        timeline.goal_prices = NO_PRICES
+        if raw.prices is not None:
+            timeline.goal_prices = (self.price_of_miss * raw.prices).astype(self._dtype)
+            timeline.cost += self.price_goals(timeline)
         return timeline
+
+    def price_goals(self, timeline: Timeline) -> FloatArray:
+        """[V, N] the part of the cost that the prices of goals add."""
+        per_miss, per_byte, per_joule = timeline.goal_prices
+        expected = self.quantities(timeline)
+        traffic_bytes = expected.uplink_bytes + self._sends * self.cost_model.result_bytes
+        cost: FloatArray = per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
+        return cost
 
     def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
@@ -280,7 +298,9 @@ class Predictor:
     def with_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
         """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `cost_with_queues`."""
         raw = timeline.contended
-        second = price_delay(self.cost_model.objective, timeline.inputs["deadline_s"])
+        objective = self.cost_model.objective
+        per_miss = objective.miss + objective.error + timeline.goal_prices[0]
+        second = price_delay(objective.latency_per_s, per_miss, timeline.inputs["deadline_s"])
         prices = second * (self._queue_factors if factors is None else factors[:3])
         prices[2] *= np.minimum(EDGE_ALONE + EDGE_PER_LOAD * timeline.inputs["mean_neighbours_load"], 1.0)
         if raw is None or raw.contention is None:
@@ -289,7 +309,7 @@ class Predictor:
         crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
         cost = timeline.cost + second * self._fleet.of_others(raw, of_fleet)
         margin = margin_of(raw.contention, crowd, of_fleet)
-        cost += self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
+        cost += per_miss * self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
         return cost, cost + _of_later(timeline, prices * (1 + self._crowd_factors * crowd))
 
     def quantities(self, timeline: Timeline) -> ExpectedQuantities:
@@ -317,7 +337,8 @@ class Predictor:
         """
         allowed = self.allowed(raw).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
-        rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - self._miss_prices * timeline.miss
+        per_miss = self._miss_prices + timeline.goal_prices[0]
+        rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
         is_detour = (time_s > time_s[self._plain]) & (rest + ROUNDING * timeline.cost >= rest[self._plain])
         sensible = allowed & ~(is_detour & allowed[self._plain])
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
@@ -398,10 +419,9 @@ class _FileEffects:
         return None if input_bytes is None else np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
-def price_delay(objective: Objective, deadline_s: FloatArray) -> FloatArray:
+def price_delay(latency_per_s: float, per_miss: float | FloatArray, deadline_s: FloatArray) -> FloatArray:
     """[N] the price of a second that another request waits: it is slower, and more likely to miss its deadline."""
-    of_miss = MISSES_PER_DEADLINE * (objective.miss + objective.error)
-    return DELAY_SHARE * objective.latency_per_s + of_miss / np.maximum(deadline_s, SHORTEST_DEADLINE_S)
+    return DELAY_SHARE * latency_per_s + MISSES_PER_DEADLINE * per_miss / np.maximum(deadline_s, SHORTEST_DEADLINE_S)
 
 
 def _find_plain(cost_model: CostModel, decision: Decision) -> int:

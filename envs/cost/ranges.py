@@ -38,7 +38,7 @@ def link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRang
     lowest = highest = median_rate(config, measured, link)
     delay_s = measured.delay_s
     if config.emulated:
-        lowest, highest = np.quantile([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS], (0.02, 0.98)).tolist()
+        lowest, highest = np.quantile(_sample_rates(config, link), (0.02, 0.98)).tolist()
         delay_s = config.delay_s
     if not scenario.training.varied_share:
         return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
@@ -61,7 +61,11 @@ def median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:
     """Median bytes per second away from the device.  For a real link it is the measured rate."""
     if not config.emulated:
         return max(measured.rate_bytes_per_s, 1.0)
-    return float(np.median([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS]))
+    return float(np.median(_sample_rates(config, link)))
+
+
+def _sample_rates(config: LinkConfig, link: str) -> np.ndarray:
+    return np.concatenate([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS])
 
 
 def shortest_gap_s(scenario: Scenario) -> float:

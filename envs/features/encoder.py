@@ -1,8 +1,8 @@
 """The features of observations, which are the input of learned policies.
 
 `Encoder` computes `state` float32 [N, S], `candidates` float32 [N, K, F] with one row for each decision, and `mask` bool [N, K].
-All features are divided by the unit in the tables below and clipped to [-5, 5].  T is the workload's deadline.
-
+All features are divided by the unit in the tables below and clipped to [-5, 5].  T is the workload's deadline.  M is the cost of
+a missed request at the present prices, so no feature depends on the unit of cost.
 The predicted cost of a decision does not include its effect on later requests.  So the candidates also have the time that they occupy
 on the device, the uplink and the edge, the delay that this imposes on later requests, and the queue price, which contains both.
 """
@@ -20,7 +20,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import NUM_OTHERS, FloatArray, RawState
 from drlctl.runtime.messages import Observation
 
 if TYPE_CHECKING:
@@ -30,7 +30,12 @@ Float32Array = npt.NDArray[np.float32]
 
 SLACK_ZOOM = 4.0
 """Factor that enlarges the slack, because its values near zero matter most."""
-
+COST_ZOOM = 4.0
+USUAL_COST = 0.5
+"""Prior costs and the rewards of a training are scaled as if a request cost this much."""
+LEAST_RISK = 0.01
+"""For that scale, every request costs this share of a miss more than is predicted."""
+MAX_OTHERS = 31
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
     Field("edge_backlog", "reported work on the edge's queue, and own requests on their way there", "T", 0, BOUND),
@@ -61,16 +66,21 @@ STATE_FIELDS = (
     Field("neighbours_load", "work that others offered to the edge between its last two heartbeats", "its capacity", 0, BOUND),
     Field("mean_neighbours_load", "recent mean of that", "its capacity", 0, BOUND),
     Field("radio_idle", "time since the radio's last transmission; above 1 it sleeps; 0 without a tail", "its tail", 0, BOUND),
+    Field("latency_price", "sqrt(price of a latency of T / M)", "1", 0, 1),
+    Field("error_price", "sqrt(price of a wrong answer / M)", "1", 0, 1),
+    Field("byte_price", "sqrt(price of the candidates' mean bytes / M)", "1", 0, 1),
+    Field("joule_price", "sqrt(price of the energy of the candidates' mean time on the device / M)", "1", 0, 1),
+    Field("log_others", "ln(1 + other devices that use the edge), up to 31 of them", "2", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
     Field(
         "prior_cost",
         "cost with later requests' waiting (queue price), above the least allowed one; 5 where masked",
-        "cost",
+        "2 (that least cost + M/100)",
         0,
         BOUND,
     ),
-    Field("cost", "predicted cost, in a fleet with the prices of contention and risk; 5 where masked", "cost", 0, BOUND),
+    Field("cost", "predicted cost, in a fleet with the prices of contention and risk; 5 where masked", "M/4", 0, BOUND),
     Field("latency", "predicted latency", "T", 0, BOUND),
     Field("wait", "of that, waiting in queues", "T", 0, BOUND),
     Field("slack", "deadline - predicted latency", "T/4", -BOUND, BOUND),
@@ -90,7 +100,7 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 
-SCHEMA = "2"
+SCHEMA = "3"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
 
 
@@ -138,13 +148,15 @@ _TIMES = slice(_FIRST, ROWS.index("wait_s") + 1)
 _COSTS_AND_SLACK = slice(ROWS.index("cost"), ROWS.index("cost") + 3)
 _BLOCK = 6144
 """Number of (state, candidate) pairs that are encoded at once, to stay in the processor's cache."""
-_MASKED_COST = np.float32(1e9)
+_MASKED_COST = np.float32(1e20)
+_PRICES, _OTHERS = slice(-5, -1), -1
+"""The state fields that are not linear in the input rows."""
 _ROUNDING = 1e-6
 """Relative margin for rounding in float32, so that features stay within BOUND."""
 
 
 def _state_matrix(cost_model: CostModel) -> Float32Array:
-    """[INPUTS, S]: every state field is linear in the input rows."""
+    """[INPUTS, S]: the coefficients of the input rows; 0 for the fields that are not linear in them."""
     row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
     usual_s = cost_model.deadline_s
     tail_s = cost_model.radio_power.radio_states.tail_s
@@ -164,7 +176,7 @@ def _state_matrix(cost_model: CostModel) -> Float32Array:
         "arrival_trend": row["log_mean_gap"] - row["log_recent_gap"],
         "radio_idle": row["radio_idle_s"] * (1 / tail_s if tail_s else 0.0),
     }
-    return np.stack([columns[field.name] for field in STATE_FIELDS], axis=1).astype(np.float32)
+    return np.stack([columns.get(field.name, 0 * row["one"]) for field in STATE_FIELDS], axis=1).astype(np.float32)
 
 
 def _candidate_matrix(model: CostModel) -> Float32Array:
@@ -207,6 +219,9 @@ class Encoder:
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _state_matrix(cost_model)
         self._candidate_matrix = _candidate_matrix(cost_model)
+        joules = cost_model.compute_power.above_idle_joules(float(np.mean(cost_model.device_s)))
+        self._amounts = np.array([[cost_model.deadline_s], [1.0], [np.mean(cost_model.uplink_bytes)], [joules]])
+        self._usual_prices = self._encode_prices(np.zeros((3, 1)))
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
 
     @property
@@ -268,6 +283,9 @@ class Encoder:
         np.matmul(timeline.inputs.rows.T, self._state_matrix, out=state)
         np.minimum(state, limits.state, out=state)
         np.maximum(state, limits.least_state, out=state)
+        state[:, _PRICES] = self._usual_prices if raw.prices is None else self._encode_prices(timeline.goal_prices)
+        if raw.contention is not None:
+            state[:, _OTHERS] = np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
         sensible = self._predictor.find_sensible(raw, timeline)
         np.copyto(mask, sensible.T)
         np.copyto(timeline.cost, _MASKED_COST, where=~sensible)
@@ -277,14 +295,26 @@ class Encoder:
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
 
+    def _encode_prices(self, goal_prices: FloatArray) -> FloatArray:
+        """[3, N] -> the features of the prices, [N, 4]."""
+        objective = self.cost_model.objective
+        weights = [[objective.latency_per_s], [objective.error], [objective.uplink_per_byte], [objective.energy_per_joule]]
+        prices = weights + np.zeros_like(goal_prices[0])
+        prices[2:] += goal_prices[1:]
+        shares: FloatArray = prices * self._amounts / (self._predictor.price_of_miss + goal_prices[0])
+        return np.sqrt(np.minimum(shares, 1.0)).T
+
     def _complete(self, timeline: Timeline, limits: _Limits) -> None:
         """Add the prices of a fleet, prior cost and slack, and clip."""
         rows = timeline.rows
         costs_and_slack = rows[_COSTS_AND_SLACK]
         times = rows[_TIMES]
         cost, prior_cost, slack = costs_and_slack
-        cost[:], with_queues = self._predictor.with_prices(timeline)  # the generalist has learned alone, and would undo a fleet's prices
-        np.subtract(with_queues, np.minimum.reduce(with_queues, axis=0), out=prior_cost)
+        per_miss = self._predictor.price_of_miss + timeline.goal_prices[0]
+        own, with_queues = self._predictor.with_prices(timeline)
+        least = np.minimum.reduce(with_queues, axis=0)
+        np.multiply(own, COST_ZOOM / per_miss, out=cost)
+        np.multiply(with_queues - least, USUAL_COST / (least + LEAST_RISK * per_miss), out=prior_cost)
         np.subtract(timeline.deadlines.refresh(), timeline.latency_s, out=slack)
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
         np.maximum(slack, limits.least_slack, out=slack)

@@ -426,6 +426,7 @@ def launch_live(
         cost_model=cost_model,
         max_similarity=scenario.workload.max_similarity,
         allowance=scenario.allowance,
+        goals=scenario.episode_goals,
         num_devices=scenario.num_devices,
         training=job_access(scenario),
     )

@@ -63,12 +63,26 @@ class JudgedModel(Protocol):
 
 
 class Allowance(msgspec.Struct, frozen=True):
-    """The losses that an owner allows: a scenario's `workload.max_changed_answers` and `workload.allow_lossy`."""
+    """The losses that an owner allows: a scenario's `goals.changed_answers` and `workload.allow_lossy`."""
 
     share: Fraction | None = None
     techniques: tuple[str, ...] = ()
     confident_exits: bool = False
     """Whether the owner has turned on `techniques.early_exit`.  Without a share, that allows confident requests to leave early."""
+    trusted: frozenset[str] = frozenset()
+    withdrawn: frozenset[str] = frozenset()
+    """The choices for which a device's audits overrule the evidence of the build (runtime/node/device/auditor.py)."""
+
+    @property
+    def watched_share(self) -> float:
+        """The limit that audits watch; 0 if no answer may change, or all may."""
+        return self.share if self.share is not None and self.share < 1 else 0.0
+
+    def add_unrefuted(self, model: JudgedModel) -> Allowance:
+        """This allowance with the choices that audits may yet prove, because the build saw few enough changes."""
+        evidence = (model.evidence or {}) if self.watched_share else {}
+        names = [name for name, one in evidence.items() if one.num_changed <= self.watched_share * one.num_examples]
+        return msgspec.structs.replace(self, trusted=frozenset(names))
 
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
         """Whether a policy, a fallback or a hedge may take the decision.
@@ -84,14 +98,15 @@ class Allowance(msgspec.Struct, frozen=True):
         may_exit = model.models or (leaves_if_confident and self.confident_exits and self.share is None)
         if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
             return True
-        found = (evidence or {}).get(name_choice(used))
-        return found is not None and found.bound <= (self.share or 0)
+        choice = name_choice(used)
+        found = (evidence or {}).get(choice)
+        return choice in self.trusted or (found is not None and found.bound <= (self.share or 0) and choice not in self.withdrawn)
 
     def check(self, model: JudgedModel) -> None:
         """Raise InvalidConfig for a share that a task cannot keep."""
         if model.models and self.share not in (None, 1) and EXITS not in self.techniques:
             raise InvalidConfig(
-                "workload.max_changed_answers cannot limit a task, whose devices have only the smallest model; serve the largest model"
+                "goals.changed_answers cannot limit a task, whose devices have only the smallest model; serve the largest model"
                 " alone, or accept the answers of the smaller ones with --set 'workload.allow_lossy=[\"exits\"]'"
             )
 

@@ -166,7 +166,11 @@ def run_segment(
         (logits,) = engine.run(variant, end, end, candidate, current)
         spent_s += manifest.reference_s(variant, end, end, candidate)
         position = end
-        if normalised_entropy(manifest.reading.logits(logits.reshape(-1))) < manifest.variants[variant].exit_thresholds[candidate]:
+        is_batch = logits.ndim > 0 and len(logits) > manifest.variants[variant].outputs[candidate][0].shape[0]
+        if (
+            not is_batch
+            and normalised_entropy(manifest.reading.logits(logits.reshape(-1))) < manifest.variants[variant].exit_thresholds[candidate]
+        ):
             return SegmentOutput(tensors=[logits], exit=candidate, reference_s=spent_s)
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)

@@ -82,6 +82,21 @@ def kind_of(manifest: Manifest) -> Kind:
     return kind._replace(summarise=summarise)
 
 
+def name_classes(manifest: Manifest) -> dict[int, str]:
+    """The classes whose changed answers are counted apart.  Answers without classes all count as class 0."""
+    if KINDS[manifest.answer].find_classes is None:
+        return {0: "all"}
+    return dict(enumerate(manifest.classes))
+
+
+def find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
+    """Those of them that occur in the summary of an answer."""
+    find = KINDS[manifest.answer].find_classes
+    if find is None:
+        return frozenset([0])
+    return frozenset(map(int, find(summary)))
+
+
 def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
     """The summaries of N answers as one array [N, ...].  Those of answers with fewer values are followed by zeros."""
     shape = np.max([summary.shape for summary in summaries], axis=0)

@@ -6,6 +6,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version
 from drlctl.runtime.messages.feedback import Drift
+from drlctl.runtime.messages.goals import GoalSummary, GoalViews
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
@@ -167,6 +168,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Device only."""
     deadline_s: NotNegative = 0.0
     """Of a device: `workload.deadline_s` of its site; 0 if it has none."""
+    goals: GoalViews = ()
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -199,3 +201,4 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Why it has lately not followed all devices, as sentences."""
     routes: RouteMap = RouteMap()
     """Of all its devices, with their recent requests."""
+    goals: tuple[GoalSummary, ...] = ()

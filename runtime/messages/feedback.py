@@ -7,6 +7,7 @@ from typing import Annotated, Literal, get_args
 import msgspec
 
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status
+from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
@@ -118,6 +119,9 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     routes: RouteReports = ()
     drift: Annotated[tuple[Drift, ...], msgspec.Meta(max_length=MAX_DRIFTS)] = ()
     """From the policies in use, the worst first."""
+    goals: GoalViews = ()
+    num_omitted: Count = 0
+    """Requests before these that no report has, because of the budget for traffic."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -9,7 +9,8 @@ import msgspec
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tier, Version
 
 MAX_MEASURED_VARIANTS = 16
-NO_CONTENTION = (0.0, 0.0, 0.0)
+NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
+Price = Annotated[float, msgspec.Meta(ge=0.0, le=1e6)]
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""
@@ -254,3 +255,5 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Number of other devices that use the edge, and are not idle."""
     answer_bytes: Count = 0
     """Expected size of a server's answer."""
+    prices: tuple[Price, Price, Price] = NO_PRICES
+    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/accounts.py)."""

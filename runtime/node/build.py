@@ -12,6 +12,7 @@ import msgspec
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.node.machine import NodeMachine
@@ -50,13 +51,14 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     A device then also uses its edges without asking for their offers."""
     bytes_of: BytesOf = sealed_bytes
     read: ReadAnswer = read_answer
+    ledger: Ledger | None = None
 
 
 def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
     topology = config.topology
     tier = topology.machine(config.tier, config.name)
-    limits = RequestLimits(max_similarity=config.max_similarity, allowance=config.allowance)
+    limits = RequestLimits(max_similarity=config.max_similarity, allowance=config.allowance, goals=config.goals)
     node = NodeMachine(
         _identity(config, equipment),
         equipment.models,
@@ -79,6 +81,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         fallback=equipment.fallback,
         streams=Streams(tier.filter) if tier.filter is not None else None,
         read=equipment.read,
+        ledger=equipment.ledger,
     )
 
 

@@ -13,6 +13,7 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import Fraction
+from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.topology import Topology, node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen
@@ -55,7 +56,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
     max_similarity: Fraction = 1.0
     allowance: Allowance = DEFAULT_ALLOWANCE
-    """These two are the RequestLimits of a device that belongs to no site. Other devices get theirs with each release."""
+    goals: Goals = NO_GOALS
+    """These three are the RequestLimits of a device that belongs to no site. Other devices get theirs with each release."""
+    ledger: FilePath = ""
+    """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()
     """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
     topology: Topology = Topology()

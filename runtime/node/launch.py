@@ -13,6 +13,7 @@ from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
+from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.node.config import NodeConfig, node_configs
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
@@ -122,6 +123,7 @@ def launch_nodes(
     cost_model: str = "",
     max_similarity: float = 1.0,
     allowance: Allowance = DEFAULT_ALLOWANCE,
+    goals: Goals = NO_GOALS,
     num_devices: int = 1,
     preload: bool = True,
     training: TrainingAccess | None = None,
@@ -130,7 +132,7 @@ def launch_nodes(
 
     Devices are distributed evenly over the edges. All use `cost_model` for their fallback. `preload` as in
     NodeConfig. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
-    `max_similarity` and `allowance`: the devices' limits for privacy and for losses.
+    `max_similarity`, `allowance` and `goals`: as in RequestLimits.
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
     Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
@@ -145,6 +147,7 @@ def launch_nodes(
             model_dirs=tuple(map(str, model_dirs)),
             max_similarity=max_similarity,
             allowance=allowance,
+            goals=goals,
             topology=topology,
             preload=preload,
             training=training or TrainingAccess(),

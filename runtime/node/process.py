@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -24,6 +25,7 @@ import psutil
 
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.signals import stopping_on_signals
@@ -31,6 +33,7 @@ from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import edge_trust, equipment_of
@@ -56,6 +59,8 @@ ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 LONGEST_WAIT_S = 1.0
 SPEEDS_PERIOD_S = 0.2
 """Shortest time between two looks at the node's speeds. A device looks only when a Tick is due anyway, so that no request waits for it."""
+SAVE_PERIOD_S, SAVES_PER_PERIOD = 60.0, 200
+"""A device saves its ledger at least so often: in seconds, and in the period of its goals. A crash loses what came later."""
 SETTLING_S = 5.0
 """A server that starts again serves at once, because devices wait for it. It measures its speed after this time."""
 GRACE_S = 4.0
@@ -93,7 +98,7 @@ class NodeLoop:
         self._in_keyring: tuple[str, ...] = ()
         self._stop_at_s = math.inf
         self._num_stops = 0
-        self._next_memory_s = self._next_speeds_s = 0.0
+        self._next_memory_s = self._next_speeds_s = self._next_save_s = 0.0
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys))
@@ -110,7 +115,10 @@ class NodeLoop:
                 config = msgspec.structs.replace(
                     config, topology=msgspec.structs.replace(config.topology, compute_power=self._releases.power)
                 )
-            self.machine = build_machine(config, equipment)
+            self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
+            self.machine = build_machine(config, msgspec.structs.replace(equipment, ledger=self._ledger))
+            stack.callback(self._save_ledger, save := partial(save_ledger, Path(config.ledger)))
+            self._saver = stack.enter_context(closing(JobThread[dict[str, object], None]("ledger", save, wake)))
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
@@ -252,8 +260,24 @@ class NodeLoop:
             self._tell_edges()
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
-        self._handle(events.Tick(at_s=at_s, memory_bytes=peak_memory_bytes(), providers=self.providers(), speeds=speeds))
+        self._handle(
+            events.Tick(
+                at_s=at_s,
+                memory_bytes=peak_memory_bytes(),
+                providers=self.providers(),
+                speeds=speeds,
+                traffic_bytes=self._sockets.count_traffic(),
+            )
+        )
         self._publish(at_s)
+        if at_s >= self._next_save_s or self._ledger.has_news:
+            self._next_save_s = at_s + min(SAVE_PERIOD_S, self.machine.node.limits.goals.period_s / SAVES_PER_PERIOD)
+            self._save_ledger(self._saver.submit)
+
+    def _save_ledger(self, save: Callable[[dict[str, object]], None]) -> None:
+        self._ledger.has_news = False
+        if self._config.ledger and (self.machine.node.limits.goals.has_prices or self._ledger.tallies):
+            save(msgspec.to_builtins(self._ledger))
 
     def _publish(self, at_s: float) -> None:
         if self._on_status is not None:

@@ -14,7 +14,7 @@ from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
-from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller
+from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, traffic_bytes
 
 log = logging.getLogger(__name__)
 
@@ -43,10 +43,16 @@ class NodeSockets:
         self._dealers: dict[tuple[Source, bytes], Dealer] = {}
         self._by_endpoint: dict[Endpoint, _Outgoing] = {}
         """The same by dealer, and by its monitor."""
+        self._addresses: set[str] = set()
+
+    def count_traffic(self) -> int:
+        """As in Tick."""
+        return round(sum(traffic_bytes[address] for address in self._addresses))
 
     def add(self, source: Source, address: bytes) -> None:
         """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
         dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True)
+        self._addresses.add(dealer.address)
         for endpoint in dealer.endpoints:
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
             self.poller.add(endpoint)

@@ -206,6 +206,8 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """As in StatusReport; None: not read again."""
     speeds: dict[str, Speed] | None = None
     """As in NodeTelemetry; None: not read again."""
+    traffic_bytes: int = 0
+    """All that the process has exchanged with the nodes above and the controller; 0: not read again."""
 
 
 Event = (

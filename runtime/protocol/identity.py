@@ -10,6 +10,7 @@ from functools import cached_property
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
@@ -63,6 +64,8 @@ class HostedModel:
     version: str
     used_at_s: float = -math.inf
     """When a request or a release last needed it."""
+    allowance: Allowance = DEFAULT_ALLOWANCE
+    """On a device: the losses that its owner and its audits allowed at the last request."""
 
     @cached_property
     def manifest_payload(self) -> Payload:

@@ -9,6 +9,7 @@ from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
+from drlctl.runtime.messages.goals import NO_GOALS, Goals
 
 
 class RequestLimits(NamedTuple):
@@ -20,6 +21,7 @@ class RequestLimits(NamedTuple):
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
     """The losses that policies, the fallback and hedges may cause."""
+    goals: Goals = NO_GOALS
 
 
 DEFAULT_LIMITS = RequestLimits()
@@ -52,6 +54,11 @@ class DevicePolicy(Protocol):
     """The policy of one model."""
 
     digest: str
+    decisions: tuple[Decision, ...]
+    """Its catalogue, with the lossy choices that are not allowed now."""
+
+    def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
+        """Choose only what this allows. It is quick if the allowance has not changed."""
 
     @property
     def failure(self) -> str:

@@ -24,7 +24,9 @@ from drlctl.runtime.messages.common import Positive
 GRID_S = 0.1
 """Time step of a trace."""
 TRACE_S = 120.0
-"""Length of a trace before it repeats."""
+"""Length of a modelled trace before it repeats."""
+LONGEST_TRACE_S = 86_400.0
+"""A measured trace has its own length, up to this."""
 FLOOR_BYTES_PER_S = 1.0
 """Lowest rate, also during outages, so that every transfer ends."""
 
@@ -50,7 +52,8 @@ class CellularRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A rate that varies like a 4G uplink: log-normal around a median, with sudden fades.
 
     log(rate / median) is a first-order autoregressive process with standard deviation `sigma` and correlation time `memory_s`. Fades
-    multiply the rate by `fade_factor`; a two-state Markov chain starts and ends them. This is a model; `trace` replays measurements.
+    multiply the rate by `fade_factor`; a two-state Markov chain starts and ends them. This is a model, which repeats after 120 s.
+    `trace` replays measurements.
     """
 
     median_bytes_per_s: Positive
@@ -78,6 +81,7 @@ class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and `mbps` in Mbit/s per line.
 
     The seed selects one of the matching lines, and the start in it. Times must not decrease. Each rate holds until the next time.
+    An episode plays the whole line, or one day of it, before it repeats.
     """
 
     path: FilePath
@@ -88,6 +92,8 @@ class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Use only lines with this `direction`. Default: all."""
     scale: Positive = 1.0
     """Factor by which the rates are multiplied."""
+    from_start: bool = False
+    """Whether an episode begins at the start of its line."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -107,7 +113,7 @@ def check_rate(config: RateConfig) -> None:
 
 
 def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.ndarray:
-    """One trace: float64 [TRACE_S / GRID_S], bytes per second on a grid of GRID_S.
+    """One trace: float64 [steps], bytes per second on a grid of GRID_S.
 
     The same arguments give the same trace in all processes.
     """
@@ -119,7 +125,7 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
         case CellularRate():
             rates = _cellular(config, rng, num)
         case TraceRate():
-            rates = _replay(config, rng, num)
+            rates = _replay(config, rng)
     floored: np.ndarray = np.maximum(rates, FLOOR_BYTES_PER_S)
     return floored
 
@@ -160,10 +166,11 @@ def _fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndar
     return np.logical_xor.accumulate(changes)
 
 
-def _replay(config: TraceRate, rng: np.random.Generator, num: int) -> np.ndarray:
+def _replay(config: TraceRate, rng: np.random.Generator) -> np.ndarray:
     traces = _read_traces(config.path, config.tech, config.direction)
     times_s, bytes_per_s = traces[int(rng.integers(len(traces)))]
-    start_s = rng.random() * times_s[-1]
+    start_s = 0.0 if config.from_start else rng.random() * times_s[-1]
+    num = max(1, round(min(times_s[-1], LONGEST_TRACE_S) / GRID_S))
     grid_s = (start_s + np.arange(num) * GRID_S) % times_s[-1]
     rates: np.ndarray = bytes_per_s[np.searchsorted(times_s, grid_s, side="right") - 1] * config.scale
     return rates

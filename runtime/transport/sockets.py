@@ -15,6 +15,7 @@ import logging
 import math
 import socket
 import threading
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal, Protocol
@@ -22,6 +23,7 @@ from typing import Literal, Protocol
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from drlctl.runtime.accounts import estimate_traffic
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import locked
 from drlctl.runtime.keys.identity import OwnKey, curve_key, split_address, with_key
@@ -32,9 +34,11 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import MAX_FRAMES, num_bytes
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
-from drlctl.runtime.transport.tcp import ConnectionProgress, abort, limit_unacknowledged, traffic
+from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
 
 log = logging.getLogger(__name__)
+traffic_bytes = defaultdict[str, float](float)
+"""Address -> the bytes that all dealers of this process have exchanged with it: estimated, until a look has the kernel's count."""
 
 HIGH_WATER_MESSAGES = 1000
 """Messages queued per peer and direction before a send is refused."""
@@ -351,6 +355,8 @@ class Dealer:
         self._unacknowledged_s = 0.0
         """The limit that was set for the present connection."""
         self._is_open = False
+        self._counted_bytes = 0.0
+        """Of the present connection."""
         self.num_refusals = 0
         """Connections of a watched socket that have ended during their handshake, since the last one that has not."""
 
@@ -364,19 +370,29 @@ class Dealer:
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
             self._progress.received()
+            self._count(estimate_traffic(num_bytes(frames)))
         return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
         """Queue a message; False if the peer is not connected, or its queue is full."""
         is_sent = _send(self._socket, frames)
         if is_sent:
-            self._progress.sent(num_bytes(frames))
+            size = num_bytes(frames)
+            self._progress.sent(size)
+            self._count(estimate_traffic(size))
         return is_sent
+
+    def _count(self, num_bytes: float) -> None:
+        self._counted_bytes += num_bytes
+        traffic_bytes[self.address] += num_bytes
 
     def next_change(self) -> Change:
         """The next event of the monitor, which must have one."""
         assert self.monitor is not None, "only a watched socket has changes"
         change = self.monitor.next()[0]
+        if self.monitor.fd < 0:  # a connection has ended, or an attempt has begun
+            self._count(2 * PACKET_HEADER_BYTES)
+            self._counted_bytes = 0.0
         if change in ("opened", "closed"):
             self._progress = ConnectionProgress()
             self._unacknowledged_s = 0.0
@@ -395,7 +411,10 @@ class Dealer:
         if self.monitor.fd < 0:
             self._check_ip_version(at_s)
             return False
-        is_moving = self._progress.look(traffic(self.monitor.fd), at_s)
+        now = traffic(self.monitor.fd)
+        if now.sent_bytes and not now.unsent_bytes:  # else libzmq may hold more
+            self._count(now.total_bytes - self._counted_bytes)
+        is_moving = self._progress.look(now, at_s)
         limit_s = self._progress.unacknowledged_s(at_s)
         if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
             limit_unacknowledged(self.monitor.fd, limit_s)
@@ -428,7 +447,7 @@ class Monitor:
 
     def __init__(self, watched: zmq.Socket[bytes], opened: int) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
-        events = opened | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED
+        events = opened | zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED
         self.handle = self._socket = watched.get_monitor_socket(events, f"inproc://monitor-{next(_numbers)}")
         self._opened = opened
         self.fd = -1

@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 HEARTBEAT_BYTES = 128
 """Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
+PACKET_HEADER_BYTES = 72
+"""Of IPv6 and TCP with timestamps.  Ethernet, IPv4 and TCP together have 66."""
 UNACKNOWLEDGED_S = 1.4
 """Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
 
@@ -27,7 +29,7 @@ PAUSE_S = 4.0
 """Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
 """Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it, twice."""
-_TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQ4xII52xQQ8xI")
+_TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 
 
@@ -40,8 +42,9 @@ class Traffic(NamedTuple):
     """Smoothed, with the time in buffers."""
     acknowledged_bytes: int = 0
     received_bytes: int = 0
+    sent: int = 0
     received: int = 0
-    """Packets received, acknowledgements included."""
+    """Packets sent and received, acknowledgements included."""
     unsent_bytes: int = 0
     sent_bytes: int = 0
     """Repetitions included."""
@@ -53,6 +56,11 @@ class Traffic(NamedTuple):
     def written_bytes(self) -> int:
         """All bytes that the kernel has accepted for sending."""
         return self.sent_bytes - self.repeated_bytes + self.unsent_bytes
+
+    @property
+    def total_bytes(self) -> int:
+        """All bytes of both directions, with the headers of their packets."""
+        return self.sent_bytes + self.received_bytes + PACKET_HEADER_BYTES * (self.sent + self.received)
 
     @property
     def allowance_s(self) -> float:

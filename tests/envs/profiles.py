@@ -209,6 +209,8 @@ def make_observation(**changes: object) -> Observation:
         "tensor_bytes": 0,
         "max_similarity": 1.0,
         "job": None,
+        "prices": (0.0, 0.0, 0.0),
+        "num_other_devices": 0,
     }
     for name, value in changes.items():
         place, _, field = name.partition("__")

@@ -56,7 +56,7 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, faults: own, drifts, losses, rollout, recent }) {
+function drawState({ devices, faults: own, drifts, goals, losses, rollout, recent }) {
   const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
   const faults = [...own.map((text) => `${text}.`), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
   const notices = [
@@ -64,10 +64,12 @@ function drawState({ devices, faults: own, drifts, losses, rollout, recent }) {
     losses.length && notice("warn", "Lost edge.", losses.map(sentence).join(" ")),
     drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides in place of a learned policy.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
+    ...goals.map(([state, text]) => notice({ met: "", "at risk": "warn" }[state] ?? "bad", sentence(state), sentence(text))),
   ];
   if (faults.length) showState("bad", "Fault", notices);
   else if (!devices.length) showState("warn", "No device", notices);
   else if (losses.length) showState("warn", "Lost edge", notices);
+  else if (goals.some(([state]) => state !== "met")) showState("warn", "Goal in danger", notices);
   else if (drifts.length) showState("warn", "Drift", notices);
   else if (recent && recent.num_missed > 0.05 * recent.num_requests) showState("warn", "Missing deadlines", notices);
   else showState("", "Healthy", notices);
@@ -103,7 +105,7 @@ function node(device, tier, index) {
     html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), [device.name, device.edge, tier][index]),
     html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
     meter(device.busy[index]),
-    seen && small(device.is_idle && !index ? "idle: reports once a minute" : `${seen.num_waiting} waiting, backlog ${time(seen.backlog_s)}`),
+    seen && small(device.is_idle && !index ? "saves traffic: reports less often" : `${seen.num_waiting} waiting, backlog ${time(seen.backlog_s)}`),
     label);
 }
 

@@ -74,6 +74,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[str]
     """The first few, as `drifts`."""
     drifts: list[str]
+    goals: list[tuple[str, str]]
+    """The worst state of each goal, and a sentence."""
     devices: list[DeviceView]
     """Of many, those in most trouble."""
     num_devices: int
@@ -119,6 +121,7 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         trained_for={model: policy.bundle.manifest.provenance.hardware.describe() for model, policy in policies.items()},
         rollout=supervisor.view,
         faults=[*supervisor.limits.sentences(time.monotonic()), *faults.values()][:SHOWN_SENTENCES],
+        goals=[(goal.worst.state, goal.describe()) for goal in supervisor.goals],
         drifts=drifts[:SHOWN_SENTENCES],
         devices=[_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
         num_devices=len(devices),

@@ -9,11 +9,13 @@ from types import MappingProxyType
 import msgspec
 
 from drlctl.agents.heuristics import HeuristicFactory
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import CheckedPolicy
 from drlctl.console.output import note
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
@@ -21,9 +23,11 @@ from drlctl.experiments.results.columns import Results, join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
+from drlctl.experiments.studies.policies.goals import check_goals
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
+from drlctl.policy.generalist import keep_learned
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
@@ -114,6 +118,11 @@ def evaluate_simulated(
     save_profile(profile, folder.profile)
     simulator, results = simulate_parts(_divided(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
+    if scenario.goals.has_prices:
+        catalogue = build_catalogue_costs(scenario, profile)  # as after a release with these goals
+        bundle = next(iter(whole.bundles.values()), make_generalist(catalogue).bundle)
+        policy = BundlePolicy(bundle.fitted(keep_learned(bundle.manifest.cost_model, catalogue)))
+        summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, policy, progress)))
     write_json(folder.summary, summary)
     return folder, summary
 

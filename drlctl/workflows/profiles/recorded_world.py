@@ -60,7 +60,8 @@ class Timeline:
         at_s = own_s + np.minimum.accumulate(distance_s[::-1])[::-1] - waited_s
         self.name = requests[0].device
         self.requests = [requests[index] for index in at_s.argsort()]
-        self.gaps_s = np.diff(np.sort(at_s)).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+        num_gaps = [1 + request.num_omitted for request in self.requests[1:]]
+        self.gaps_s = (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
         self._usual_slowdowns: dict[str, float] = {}
         """By the name of an edge."""

@@ -10,10 +10,12 @@ from drlctl.agents.heuristics.rule import Rule
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_factory, find_rule
+from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.workflows.training.measured_site import MeasuredSite
 
 FIRST_SEED = 950_000
@@ -27,9 +29,12 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
 
     If it is dearer but decides tau, it takes over the released network for requests, and is offered for its tau.  Raises OSError.
     """
-    scenario, profile = site.pair
+    profile = site.pair.profile
+    scenario = fix_prices(*site.pair)
     trained = load_bundle(path)
-    released = site.fit_bundle(site.policy.bundle)
+    offered, released = (
+        ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle for bundle in (trained, site.policy.bundle)
+    )
     in_use: Rule | BundlePolicy = BundlePolicy(released)
     if chooser := site.policy.chooser:
         rule = find_factory(chooser)(build_cost_model(profile, scenario), released.manifest.cost_model) if find_rule(chooser) else None
@@ -37,7 +42,7 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
             note(f"the site runs {chooser}; only `drlctl evaluate --site` and the trial of a release can compare with that")
             return True
         in_use = rule
-    policies = BundlePolicy(site.fit_bundle(trained)), in_use
+    policies = BundlePolicy(offered), in_use
     decisions = tuple(dict.fromkeys(decision for policy in policies for decision in policy.decisions))
     num_episodes = scenario.episodes_like(NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)

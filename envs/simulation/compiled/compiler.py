@@ -12,7 +12,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from drlctl.envs.simulation.compiled import device, events, hops, local_steps, loop, observation, routing, servers, state, workers
-from drlctl.runtime import routes
+from drlctl.runtime import accounts, routes
 from drlctl.runtime.energy import radio
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.protocol import admission
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 MODULES = (
     *(loop, device, servers, observation, routing, local_steps, hops, workers, events, state),
-    *(admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, routes, tcp_model, trends),
+    *(accounts, admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, routes, tcp_model, trends),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
@@ -53,7 +53,9 @@ def compiled_loop() -> CompiledLoop:
     for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
-                register_jitable(no_cfunc_wrapper=True, forceinline=True, **OPTIONS | SPECIAL.get(function, {}))(function)
+                register_jitable(no_cfunc_wrapper=True, **OPTIONS | {"forceinline": module is not accounts} | SPECIAL.get(function, {}))(
+                    function
+                )
     digest = _digest()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 

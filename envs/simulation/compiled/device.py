@@ -19,7 +19,7 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
-from drlctl.runtime import routes
+from drlctl.runtime import accounts, routes
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, waking
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.node.device.routes import SAFETY
@@ -29,11 +29,13 @@ from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
 
 def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
-    """The next request of a device arrives. The device refuses it if too many are in flight."""
+    """The next request of a device arrives. The device refuses it if too many are in flight, or if its energy is used up."""
     env = world.env
     constants = env.constants
     device = world.devices[node]
-    _wake(world, node)
+    device.used_at_s = env.now_s
+    device.busy_until_s = heartbeat.extend_busy(device.busy_until_s, constants.idle_after_s, env.now_s)
+    set_rest(world, node)
     decay = math.exp((device.arrived_at_s - env.now_s) / ARRIVAL_SMOOTHING_S)
     device.arrivals_per_s = device.arrivals_per_s * decay + 1 / ARRIVAL_SMOOTHING_S
     device.arrived_at_s = env.now_s
@@ -42,7 +44,8 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     request.expires_at_s[DEVICE] = request.arrival_s + constants.deadline_s
     request.more_bytes = more_bytes
     request.duration_s = constants.base_s
-    request.is_open = device.num_open < constants.max_in_flight
+    has_energy = not accounts.is_used_up(hops.update_accounts(world, node).energy)
+    request.is_open = has_energy and device.num_open < constants.max_in_flight
     if request.is_open:
         _add_open(world, device, request)
         request.joules = device.heartbeat_joules
@@ -316,11 +319,15 @@ def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:
     request.duration_s = env.now_s - request.arrival_s
     world.devices[node].used_at_s = env.now_s
     remove_open(world, request)
-    add_ended(env, request)
+    add_ended(world, request)
 
 
-def add_ended(env: Environment, request: SimulatedRequest) -> None:
-    """Keep a request until the caller takes its outcome."""
+def add_ended(world: World, request: SimulatedRequest) -> None:
+    """Charge a request, and keep it until the caller takes its outcome."""
+    env = world.env
+    balance = hops.update_accounts(world, request.nodes[DEVICE])
+    accounts.spend(balance.energy, request.joules)
+    accounts.count_request(balance, not request.is_answered)
     request.following = env.first_ended
     env.first_ended = request.place
 
@@ -345,23 +352,19 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
     return float(joules)
 
 
-def check_idle(world: World, node: int) -> None:
-    """Before a heartbeat: let the connection rest if the device has had no work for long."""
+def set_rest(world: World, node: int) -> None:
+    """Fit the time between a device's heartbeats to its requests and its budget."""
     env = world.env
     device = world.devices[node]
+    idle_after_s = env.constants.idle_after_s
     if device.num_open or env.steps.has_begun:
-        _wake(world, node)
-    elif env.now_s - device.used_at_s >= env.constants.idle_after_s:
-        for hop in hops.of_node(world, node):
-            world.hops[hop].heartbeat.is_resting = True
-
-
-def _wake(world: World, node: int) -> None:
-    now_s = world.env.now_s
-    world.devices[node].used_at_s = now_s
+        device.used_at_s = env.now_s
+    rest_s = accounts.compute_pause_s(device.balance, world.nodes[node].num_hops * accounts.HEARTBEAT_BYTES)
+    if env.now_s - device.used_at_s >= idle_after_s:
+        rest_s = math.inf
+    elif not env.steps.has_begun:
+        rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
     for hop in hops.of_node(world, node):
         uplink = world.hops[hop]
-        if uplink.heartbeat.is_resting:
-            heartbeat.wake(uplink.heartbeat, uplink.estimate, now_s)
-            if uplink.heartbeat.is_reachable:
-                uplink.pong_at_s = uplink.queue_at_s = now_s
+        if heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s) and uplink.heartbeat.is_reachable:
+            uplink.pong_at_s = uplink.queue_at_s = env.now_s

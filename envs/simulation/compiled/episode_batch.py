@@ -13,7 +13,7 @@ from drlctl.envs.simulation.compiled import loop
 from drlctl.envs.simulation.compiled.compiler import compiled_loop
 from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
-from drlctl.envs.simulation.compiled.observation import CONTENTION, MACHINES, OF_JOB, SIZE
+from drlctl.envs.simulation.compiled.observation import CONTENTION, MACHINES, MAY_SEND, OF_JOB, PRICES, SIZE
 from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
 from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.state import (
@@ -118,7 +118,10 @@ class EpisodeBatch:
         rows = np.ascontiguousarray(self._observed.T)
         raw = RawState(rows[:CONTENTION])
         raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # a device with one route is alone
-        raw.machines = rows[MACHINES:OF_JOB] if topology.has_named_nodes or topology.has_direct_route else None
+        raw.machines = rows[MACHINES:PRICES] if topology.has_named_nodes or topology.has_direct_route else None
+        if setup.scenario.goals.has_prices:
+            raw.prices = rows[PRICES:MAY_SEND]
+            raw.max_similarity = rows[MAY_SEND]
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
         raw.file_bytes = setup.file_bytes[self._examples[self.index]] if setup.file_bytes is not None else None

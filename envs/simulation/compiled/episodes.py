@@ -27,6 +27,7 @@ from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import first_pings_s, time_zero_s
 from drlctl.envs.simulation.variation import episode_scenario
 from drlctl.envs.workload import draw_all_requests, draw_background
+from drlctl.runtime.accounts import Accounts, set_goals
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import line_of
 from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
@@ -77,7 +78,8 @@ class Pool:
         """[P]"""
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
         routers = (new_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.names("device"))
-        self.devices = records([DeviceState(router) for router in routers])
+        balance = set_goals(Accounts(), setup.scenario.episode_goals)
+        self.devices = records([DeviceState(router, balance) for router in routers])
         """[D]"""
         self.nodes = records(_nodes(setup, self._ends[0]))
         self.other_clients = [

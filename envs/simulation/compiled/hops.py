@@ -22,6 +22,7 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
+from drlctl.runtime import accounts
 from drlctl.runtime.protocol.admission import longest_wait_s
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
@@ -76,10 +77,27 @@ def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -
     """Send a payload to the upper node of a hop."""
     hop = world.hops[index]
     number = expect_ack(world, index, num_bytes)
+    charge_traffic(world, index, accounts.estimate_traffic(num_bytes))
     at_s = payload_arrives_at_s(world, way_up(world, index), num_bytes, request, world.env.now_s + hop.overhead_s)
     event = schedule(world, kind, index, request, at_s)
     event.transfer = number
     return event
+
+
+def charge_traffic(world: World, index: int, num_bytes: float) -> None:
+    """Charge the lower node of a hop, if it is a device."""
+    node = world.hops[index].lower
+    if node < len(world.devices):
+        accounts.spend(update_accounts(world, node).traffic, num_bytes)
+
+
+def update_accounts(world: World, node: int) -> accounts.Accounts:
+    """Bring the accounts of a device to the present time, and return them."""
+    device = world.devices[node]
+    if world.env.constants.has_prices:
+        accounts.advance(device.balance, world.env.now_s - device.counted_at_s)
+    device.counted_at_s = world.env.now_s
+    return device.balance
 
 
 def bytes_of(request: SimulatedRequest, tier: int) -> int:
@@ -132,7 +150,7 @@ def is_lost(world: World, index: int) -> bool:
     now_s = world.env.now_s
     hop = world.hops[index]
     beat = hop.heartbeat
-    is_waiting = beat.is_reachable and not beat.is_resting
+    is_waiting = beat.is_reachable and (world.hops[hop.owner].num_transfers > 0 or beat.rest_s == 0)
     up = way_up(world, index)
     if is_waiting and tcp_model.is_moving(up.line, up.trace, rates_of(world, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
@@ -154,8 +172,9 @@ def ping(world: World, index: int) -> int:
         event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(up.line, up.trace, rates_of(world, up), now_s))
         event.time_s = now_s
         event.was_alone = not world.hops[hop.owner].num_transfers
+        charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
         num_sent = 1
-        if beat.is_reachable and not beat.is_resting and event.was_alone and link_estimate.needs_probe(hop.estimate, now_s):
+        if event.was_alone and heartbeat.take_probe(beat, hop.estimate, now_s):
             send_probe(world, index)
             num_sent = 2
     if not beat.is_reachable:

@@ -29,6 +29,7 @@ from drlctl.envs.simulation.compiled.state import (
     Worlds,
 )
 from drlctl.envs.system import PREPARE_S
+from drlctl.runtime import accounts
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
@@ -123,6 +124,8 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
     request = world.requests[env.undecided]
     env.undecided = NO_REQUEST
     request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
+    if demands[request.exit_path].top > DEVICE and accounts.is_used_up(world.devices[request.nodes[DEVICE]].balance.traffic):
+        request.exit_path = env.constants.first_backup
     mean = demands[request.exit_path]
     per_byte = per_file_byte[request.exit_path]
     demand = request.demand
@@ -139,7 +142,7 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
     if request.is_open:
         schedule(world, state.DECIDED, request.hops[UPLINK], request.place, env.now_s + env.constants.base_s)
     else:
-        device.add_ended(env, request)
+        device.add_ended(world, request)
 
 
 def _take_ended(world: World, index: int, ended: Sequence[EndedRequest], num: int) -> int:
@@ -294,6 +297,8 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     elif kind == state.EXPIRED:
         servers.on_answer(world, world.requests[event.request], state.REFUSAL)
     elif kind == state.START:
+        for node in range(len(world.devices) if world.env.constants.has_prices else 0):
+            accounts.restart(hops.update_accounts(world, node))
         for node in range(len(world.nodes)):
             hops.restart(world, node)
         for node in range(len(world.devices)):
@@ -311,6 +316,7 @@ def _from_above(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
     hops.heard(hop, event.at_s)
     if event.kind == state.RESULT:
+        hops.charge_traffic(world, event.hop, accounts.estimate_traffic(world.env.constants.result_bytes))
         link_estimate.on_answer(hop.estimate, world.env.constants.result_bytes, event.time_s, event.at_s)
     if event.kind <= state.PONG:
         hops.on_report(world, hop, event, event.kind == state.PONG)
@@ -337,7 +343,7 @@ def _on_worker_done(world: World, node: int) -> None:
 def _on_tick(world: World, node: int) -> None:
     is_device = node < len(world.devices)
     if is_device:
-        device.check_idle(world, node)
+        device.set_rest(world, node)
     for hop in hops.of_node(world, node):
         if heartbeat.next_tick_at_s(world.hops[hop].heartbeat) > world.env.now_s:
             continue

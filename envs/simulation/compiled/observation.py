@@ -18,6 +18,7 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
+from drlctl.runtime import accounts
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.contention import contention_of
@@ -32,8 +33,8 @@ from drlctl.runtime.protocol.reports.trends import next_averages
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """The rows, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 11))
-"""The first rows of `RawState.contention` and `RawState.machines`, and of the job's steps and bytes that are left; the number of rows."""
+CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15))
+"""The first rows of RawState's contention, machines, prices and max_similarity, and of the job's remaining work; the number of rows."""
 
 
 def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
@@ -55,6 +56,8 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     _observe_trends(state.trends, gap_s, raw)
     _observe_contention(world.hops[hop], state.trends, raw)
     _observe_machines(world, request, reaches_edge, raw)
+    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(state.balance)
+    raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
     raw[OF_JOB] = workers.steps_left_s(env)
     raw[OF_JOB + 1] = _update_bytes(world)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -64,5 +65,5 @@ class EndedBatch(msgspec.Struct, frozen=True, kw_only=True):
     latency_s: np.ndarray
     answered: np.ndarray
     """bool: whether there was an answer by the deadline."""
-    quantities: EndedQuantities | None = None
-    """All quantities of the requests; None in the event-driven simulator."""
+    quantities: Any
+    """All quantities of the requests; in the event-driven simulator only the CONSTRAINED ones."""

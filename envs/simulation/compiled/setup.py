@@ -87,6 +87,7 @@ def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manif
         max_in_flight=topology.max_in_flight,
         most_routes=1 if topology.routing == "home" else topology.num_edges + topology.has_direct_route,
         idle_after_s=topology.idle_after_s,
+        has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,
         background_s=background_job_s(scenario, profile),

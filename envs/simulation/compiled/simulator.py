@@ -20,6 +20,7 @@ from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -132,6 +133,10 @@ class VectorSim:
             raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
         due = job.observed[JOB_ROW["tau_due"]] > 0
         job.decide(np.array(traits.taus)[np.asarray(rows, dtype=np.int64)], due, self.at_s)
+
+    def list_accounts(self) -> list[Accounts]:
+        """Those of all devices in all environments."""
+        return list(self._batch.worlds.devices["balance"].view(np.recarray).ravel())
 
     @property
     def job(self) -> JobRun | None:

@@ -15,6 +15,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 
 import numpy as np
 
+from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.protocol.peers.contention import NodeCount, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
@@ -44,6 +45,7 @@ class Constants:
     most_routes: int
     """Of one device."""
     idle_after_s: float
+    has_prices: bool
     hedge: bool
     result_bytes: int
     background_s: float
@@ -345,6 +347,9 @@ class DeviceState:
     """What a device has beside its workers and its hop."""
 
     router: Router
+    balance: Accounts
+    counted_at_s: float = 0.0
+    busy_until_s: float = math.inf
     num_arrived: int = 0
     num_open: int = 0
     first_open: int = NO_REQUEST

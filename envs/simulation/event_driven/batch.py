@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import JobProgress, OutcomeQuantities, OwnPrice, job_price, price_terms
+from drlctl.envs.objective import CONSTRAINED, JobProgress, OutcomeQuantities, OwnPrice, job_price, price_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -18,6 +19,7 @@ from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.simulator import SimStep
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
+from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -108,6 +110,10 @@ class EventSim:
     def _take_loss_drop(self) -> np.ndarray:
         return np.array([episode.job.rounds.take_loss_drop()[0] if episode.job is not None else 0.0 for episode in self._episodes])
 
+    def list_accounts(self) -> list[Accounts]:
+        """Those of all devices in all environments."""
+        return [client.machine.ledger.balance for episode in self._episodes for client in episode.clients]
+
     @property
     def request_ids(self) -> np.ndarray:
         """[N] ids of the observed requests."""
@@ -142,7 +148,8 @@ class EventSim:
         for env, outcome in found:
             self._pending[env].pop(outcome.request_id, None)
         wrong = self._wrong(found).tolist()
-        prices = [self._price(OutcomeQuantities(one, probability)) for (_, one), probability in zip(found, wrong, strict=True)]
+        quantities = [OutcomeQuantities(one, probability) for (_, one), probability in zip(found, wrong, strict=True)]
+        prices = list(map(self._price, quantities))
         envs = np.array([env for env, _ in found], dtype=np.int64)
         requests = np.array([one.request_id for _, one in found], dtype=np.int64)
         return EndedBatch(
@@ -152,6 +159,7 @@ class EventSim:
             terms={name: np.array([terms[name] for terms in prices], dtype=np.float64) for name in (prices[0] if prices else ())},
             latency_s=np.array([one.latency_s for _, one in found], dtype=np.float64),
             answered=np.array([one.status == "ok" for _, one in found], dtype=np.bool_),
+            quantities=SimpleNamespace(**{name: np.array([getattr(one, name) for one in quantities], float) for name in CONSTRAINED}),
         )
 
     def _wrong(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:

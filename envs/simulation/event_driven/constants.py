@@ -61,6 +61,7 @@ class SimulationConstants:
             topology=self.topology,
             max_similarity=scenario.workload.max_similarity,
             allowance=scenario.allowance,
+            goals=scenario.episode_goals,
         )
         self.configs = node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:

@@ -51,8 +51,8 @@ class EventEpisode:
         self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
         self._first_edge = self.nodes[constants.topology.names("edge")[0]]
         devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
-        self._clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
-        for client in self._clients:
+        self.clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
+        for client in self.clients:
             client.device.client = partial(self._receive, client)
         self.requests = draw_all_requests(constants.scenario.workload, seed, constants.num_examples, len(devices))
         self._arrived: deque[ArrivedRequest] = deque()
@@ -97,7 +97,7 @@ class EventEpisode:
         return ended
 
     def _client_of(self, request_id: int) -> DeviceClient:
-        return self._clients[request_id // self._constants.scenario.workload.num_requests]
+        return self.clients[request_id // self._constants.scenario.workload.num_requests]
 
     # ------------------------------------------------------------ before time zero
 
@@ -116,16 +116,16 @@ class EventEpisode:
 
     def _schedule(self, seed: int) -> None:
         """Schedule the requests of all clients and the background load."""
-        for client in self._clients:
+        for client in self.clients:
             client.plan(self._zero_s)
         config = self._constants.scenario.background
-        for index, at_s in enumerate(draw_background(config, seed, float(self._clients[0].requests.arrival_s[-1])).tolist()):
+        for index, at_s in enumerate(draw_background(config, seed, float(self.clients[0].requests.arrival_s[-1])).tolist()):
             self._clock.at(self._zero_s + at_s, self._send_background, index)
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
         """Schedule the training job from time zero to the last arrival."""
         topology = self._constants.topology
-        client = self._clients[0]
+        client = self.clients[0]
         connection = client.machine.node.peers.up
         uplink = client.device.links.up
         assert connection is not None, "a simulated device has an edge"

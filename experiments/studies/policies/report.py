@@ -19,6 +19,7 @@ from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.conclusions import conclude, fallback_notice, host_notice, lost_episodes, seeds_notice
 from drlctl.experiments.studies.policies.cost_terms import cost_definition
 from drlctl.experiments.studies.policies.gains import describe_gains
+from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.tables import gap_grid, job_grid, policies_grid
 from drlctl.experiments.studies.policies.verdict import verdict_blocks
@@ -49,7 +50,12 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
     if (path := RunFolder(folder.world).summary).exists():
         world = load_summary(path)
         gains += describe_gains(world)
-        blocks = [Text(["", _episodes(world)]), policies_grid(world, name="world"), Text([conclude(world).headline])]
+        blocks = [
+            Text(["", _episodes(world)]),
+            policies_grid(world, name="world"),
+            Text([conclude(world).headline]),
+            *report_goals(world.goals),
+        ]
     *results, files = report.sections
     return Report(report.title, [Section("", [Text(gains, "headline")]), *results, Section("In the site's world", blocks), files])
 
@@ -63,6 +69,7 @@ def policies_report(
     sections = [
         Section("", _top(summary, objective, live), only="page"),
         Section("", [Text(_conditions(summary))], only="terminal"),
+        Section("Goals", report_goals(summary.goals)),
         Section("Cost", [plot for plot in plots if plot.name in FIRST_PLOTS]),
         Section("All policies", [policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
         Section("", _legend(summary), only="page"),

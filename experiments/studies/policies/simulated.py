@@ -160,7 +160,6 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
 
 
 def _values_of(ended: EndedBatch) -> dict[str, FloatArray]:
-    assert ended.quantities is not None
     quantities = {name: getattr(ended.quantities, name) for name in QUANTITIES}
     terms = {term_column(term): values for term, values in ended.terms.items()}
     return {"cost": ended.cost, "right": 1 - ended.quantities.error, **quantities, **terms}

@@ -13,6 +13,7 @@ from drlctl.experiments.results.metrics import Figures
 from drlctl.experiments.results.records import SystemKind
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
+from drlctl.experiments.studies.policies.goals import GoalRow
 from drlctl.experiments.studies.policies.load import LoadRow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
@@ -134,6 +135,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     comparison: HeadToHead | None
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
+    goals: tuple[GoalRow, ...] = ()
+    """Of a simulated run with goals."""
 
 
 def heuristics_among(names: Iterable[str], learned: str | None) -> list[str]:

@@ -27,10 +27,12 @@ from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVarian
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.doubts import doubts
 from drlctl.runtime.models.building.evidence import write_evidence
+from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
 from drlctl.runtime.models.building.measure import measure, write_manifest
-from drlctl.runtime.models.datasets.sample import examples_of
+from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.backbone import mark_as_one_answer
+from drlctl.runtime.models.graph.cut_points import spread
 from drlctl.runtime.models.graph.masks import RANDOM
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.partition import stage
@@ -51,6 +53,9 @@ MAX_DOUBLED_BYTES = 8 << 20
 """Limit for a further example, whose variable axes have twice the length."""
 EVIDENCE_SIZES = {"train": 1, "validation": 1, "test": 3000}
 """Lossy choices are tested on at most so many examples."""
+EXIT_SIZES = EVIDENCE_SIZES | {"train": MAX_FITTED, "validation": 500}
+"""The proportions in which the examples fit exits, calibrate them, and test lossy choices."""
+MIN_FOR_EXITS = 450
 
 
 class Exported(NamedTuple):
@@ -86,8 +91,18 @@ def write_model(
     progress("cutting, and comparing with the untouched model", 0.0)
     variants = _checked_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
+    tested = None
     if graph is not None:
-        _add_lossy(spec, original, variants, graph, splits["train"], progress)
+        extended = add_ordered_exits(spec, graph, splits["train"])
+        if extended is not graph:
+            variants.replace_exact(extended, graph)
+        elif spec.is_untouched and spec.dataset is not None and manifest.answer == CLASS and not spec.has_exits:
+            progress("fitting early exits", 0.1)
+            if (found := _add_paying_exits(spec, graph, variants)) is not None:
+                extended, splits = found
+                tested = splits["test"]
+                splits["test"] = tested.rows(np.arange(min(len(tested.labels), SIZES["test"])))
+        _add_lossy(spec, original, variants, graph, extended, splits["train"], progress)
     manifest = _with_kept_variants(spec, original, manifest, variants, graph)
     if spec.dataset is not None and spec.own_inputs:
         progress("answering with the untouched model", 0.5)
@@ -96,18 +111,47 @@ def write_model(
     progress("measuring", 0.6)
     measure(directory, {name: splits[name] for name in SPLITS})
     if spec.dataset is not None and not spec.is_shipped:
-        _test_lossy_choices(spec, manifest, splits, directory, progress)
+        _test_lossy_choices(spec, manifest, splits, tested, directory, progress)
     progress("done", 1.0)
 
 
-def _test_lossy_choices(spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], directory: Path, progress: Progress) -> None:
-    """An added model keeps too few examples for a bound of each class, so its data are read again."""
-    seen = calibration_inputs(splits["train"])
+def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts: Sequence[int] = ()) -> StagedGraph:
+    """Fit the exits that the user has ordered, unless they were trained with the network.  Raises InvalidConfig and InvalidModel."""
+    if not spec.num_exits or len(graph.exit_ends) > 1:
+        return graph
+    fitter = ExitFitter(graph, spec.reading, converter(spec))
+    fitter.fit(train, cuts or [list(fitter.places)[index] for index in spread(list(fitter.places.values()), spec.num_exits)])
+    return fitter.extend()
+
+
+def _add_paying_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[StagedGraph, dict[str, Examples]] | None:
+    """Give the exact variant the exits that pay.  Returns its graph and the larger sample that this took; None if none pays."""
+    _, splits = examples_of(spec, EXIT_SIZES)
+    try:
+        if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
+            raise InvalidModel(f"they need at least {MIN_FOR_EXITS} examples")
+        fitter = ExitFitter(graph, spec.reading, converter(spec))
+        fitter.fit(splits["train"], list(fitter.places))
+        gain = fitter.keep_paying(splits["validation"])
+        extended = fitter.extend()
+        variants.replace_exact(extended, graph)
+    except Exception as exc:  # noqa: BLE001  # the exceptions of onnx and ONNX Runtime have no common base
+        variants.notes.append(f"no early exits, because {_reason(exc)}")
+        return None
+    variants.notes.append(f"early exits were fitted to its own answers: {gain}")
+    return extended, splits
+
+
+def _test_lossy_choices(
+    spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], tested: Examples | None, directory: Path, progress: Progress
+) -> None:
+    """An added model keeps too few examples for a bound of each class, so its data are read again.  `tested`: those that exits left."""
+    seen = calibration_inputs(splits["train"]) if tested is None else splits["train"].list_inputs()
     if len(manifest.exit_ends) > 1:
         seen += splits["validation"].list_inputs()
-    if spec.is_untouched:
+    if spec.is_untouched and tested is None:
         _, splits = examples_of(spec, EVIDENCE_SIZES)
-    write_evidence(directory, splits["test"], seen, progress)
+    write_evidence(directory, tested or splits["test"], seen, progress)
 
 
 def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
@@ -184,14 +228,22 @@ def _add_exact(spec: ModelSpec, original: Original, variants: CheckedVariants, e
 
 
 def _add_lossy(
-    spec: ModelSpec, original: Original, variants: CheckedVariants, graph: StagedGraph, train: Examples, progress: Progress
+    spec: ModelSpec,
+    original: Original,
+    variants: CheckedVariants,
+    graph: StagedGraph,
+    extended: StagedGraph,
+    train: Examples,
+    progress: Progress,
 ) -> None:
-    """Write the other variants, with the cuts of `graph`."""
+    """Write the other variants, with the cuts of `graph`, and with the fitted exits of `extended`."""
     for number, name in enumerate(name for name in spec.variants if name != EXACT):
         progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
         parts = parse_variant(name)
         try:
-            staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
+            staged = extended
+            if parts.form != DENSE:
+                staged = add_ordered_exits(spec, stage_like(original.forms[parts.form].model, graph), train, extended.exit_ends[:-1])
             converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)])
             if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
                 raise InvalidModel("no layer gains time from integers")

@@ -66,6 +66,15 @@ class CheckedVariants:
             self.notes.append(f"no batches, because {reason}; nodes compute one request at a time")
         return graph
 
+    def replace_exact(self, graph: StagedGraph, before: StagedGraph) -> None:
+        """Write the exact variant again with further exits.  If that raises, it has the graph `before`."""
+        try:
+            differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
+            self._require_faithful(largest(list(differences.values())))
+        except Exception:
+            self._check(EXACT, write_segments(before, self.inputs, self.directory, EXACT))
+            raise
+
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
         """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
         written = write_whole(model, self.inputs, tuple(map(spec_of, outputs)), self.directory, EXACT)

@@ -32,7 +32,7 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.deviation import Tensors, difference_of
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.inference.quality import find_classes, kind_of, name_classes
 from drlctl.runtime.inference.thumbnails import block_means
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.building.measure import write_manifest
@@ -151,26 +151,12 @@ def _bound_worst_class(manifest: Manifest, trials: Sequence[_Trial]) -> tuple[fl
     totals = Counter(number for trial in trials for number in trial.classes)
     changed = Counter(number for trial in trials if trial.is_changed for number in trial.classes)
     bound, worst = max((bound_share(changed[number], total), number) for number, total in totals.items())
-    return bound, f"{_name_classes(manifest).get(worst, worst)}: {changed[worst]} of {totals[worst]}"
-
-
-def _name_classes(manifest: Manifest) -> dict[int, str]:
-    """Answers without classes all count as class 0."""
-    if kind_of(manifest).find_classes is None:
-        return {0: "all"}
-    return dict(enumerate(manifest.classes))
-
-
-def _find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
-    find = kind_of(manifest).find_classes
-    if find is None:
-        return frozenset([0])
-    return frozenset(map(int, find(summary)))
+    return bound, f"{name_classes(manifest).get(worst, worst)}: {changed[worst]} of {totals[worst]}"
 
 
 def _describe_lack(manifest: Manifest, counts: Counter[int]) -> str:
     """Why examples with these classes are not enough evidence; empty if they are."""
-    names = _name_classes(manifest)
+    names = name_classes(manifest)
     rare = [name for number, name in names.items() if counts[number] < MIN_PER_CLASS]
     if counts.total() < MIN_PER_CLASS:
         return f"fewer than {MIN_PER_CLASS} examples count; copies, empty answers and the examples of the calibration do not"
@@ -222,7 +208,7 @@ def _inspect(engine: Engine, inputs: Tensors) -> _Example:
     else:
         values = np.nan_to_num(np.concatenate(inputs, axis=None, dtype=np.float64), posinf=0.0, neginf=0.0)
     summary = kind_of(engine.manifest).summarise(_answer_exactly(engine, inputs))
-    return _Example(values[sample_indices(values.size, SKETCH_VALUES)], summary, _find_classes(engine.manifest, summary))
+    return _Example(values[sample_indices(values.size, SKETCH_VALUES)], summary, find_classes(engine.manifest, summary))
 
 
 def _is_copy(sketch: np.ndarray, sketches: Sequence[np.ndarray]) -> bool:
@@ -260,7 +246,7 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
     inputs = examples.inputs(index)
     exact = _answer_exactly(engine, inputs)
     expected = kind.summarise(exact)
-    classes = _find_classes(manifest, expected)
+    classes = find_classes(manifest, expected)
     trials = []
     for choice in choices:
         try:
@@ -275,7 +261,7 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
         if manifest.answer == TENSORS:  # a summary has only some of the values
             score = min(score, 1 - difference_of(answer.tensors, exact).relative)
         time_s = manifest.reference_s(choice.variant, 0, cut, None) + answer.reference_s
-        counts_for = classes or _find_classes(manifest, found)
+        counts_for = classes or find_classes(manifest, found)
         trials.append(_Trial(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
     return trials
 

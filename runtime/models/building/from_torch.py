@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.any_length import check_lengths
-from drlctl.runtime.models.building.builder import Exported, Original, converter, stage_as_specified, write_model
+from drlctl.runtime.models.building.builder import Exported, Original, add_ordered_exits, converter, stage_as_specified, write_model
 from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
@@ -22,7 +22,6 @@ from drlctl.runtime.models.graph.onnx_file import tensor_type
 from drlctl.runtime.models.graph.pooling import append_pooling, pool_answers
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.export import export_graph, in_pytorch
-from drlctl.runtime.models.learn.graph_exits import add_graph_exits, choose_features
 from drlctl.runtime.models.learn.network_variants import check_forms, make_forms
 from drlctl.runtime.models.learn.train import one_thread
 from drlctl.runtime.models.learn.trained_network import untrained_network
@@ -70,9 +69,6 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
             except InvalidModel as exc:
                 spec = replace(spec, warnings=(*spec.warnings, f"it takes only inputs of length {spec.input.shape[1]}, because {exc}"))
         forms = forms or {name: export_network(spec, network, inputs) for name, network in networks.items()}
-        for name, form in forms.items():
-            if spec.num_exits and len(form.model.graph.output) == 1:  # torch.fx could not trace the network
-                forms[name] = form._replace(model=add_graph_exits(form.model, train, spec.num_exits, len(classes)))
         original = Original(forms, untouched, convert)
         write_model(spec, original, classes, splits, directory, lambda phase, done: progress(phase, share + (1 - share) * done))
 
@@ -125,9 +121,7 @@ def check_buildable(spec: ModelSpec) -> None:
         network = untrained_network(spec, len(spec.fitted_classes or classes), inputs)
         model = export_network(spec, network, inputs).model
         check_forms(spec, network, torch.from_numpy(inputs[0]))
-    if spec.num_exits and len(model.graph.output) == 1:
-        choose_features(model, inputs, spec.num_exits)
-    graph = stage_as_specified(spec, model, inputs)
+    graph = add_ordered_exits(spec, stage_as_specified(spec, model, inputs), splits["train"])
     for kind in sorted({parse_variant(name).graph for name in spec.variants}):
         staged = VARIANTS[kind](graph, calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
         for segment in staged.segments():

@@ -18,7 +18,7 @@ import numpy as np
 import onnx
 
 from drlctl.runtime.artifacts.manifest import payload_bytes
-from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.backbone import find_backbone
 from drlctl.runtime.models.graph.basics import shapes_of, values_of
@@ -228,3 +228,18 @@ def _infinite(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[n
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidModel(f"ONNX Runtime does not run the network on an example: {exc}") from exc
     return found
+
+
+def spread(fractions: Sequence[float], count: int) -> list[int]:
+    """Rising indices of the `count` places that are closest to equal shares of the FLOPs.  `fractions`: the share before each place.
+
+    Raises InvalidConfig if there are fewer places.
+    """
+    if not 1 <= count <= len(fractions):
+        raise InvalidConfig(f"cannot add {count} exits; this network has places for 1..{len(fractions)}")
+    chosen = [-1]
+    for number in range(count):
+        target = (number + 1) / (count + 1)
+        allowed = range(chosen[-1] + 1, len(fractions) - (count - 1 - number))
+        chosen.append(min(allowed, key=lambda index: abs(fractions[index] - target)))
+    return chosen[1:]

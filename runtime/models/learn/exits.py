@@ -22,6 +22,7 @@ import torch
 from torch import fx, nn
 
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.graph.cut_points import spread
 from drlctl.runtime.models.learn.counting import flop_counter
 from drlctl.runtime.models.learn.export import trace
 from drlctl.runtime.models.learn.transfer import mark_new
@@ -130,18 +131,3 @@ def _places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
             alone.append(ExitPlace(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
     groups = groupby(alone, key=lambda place: place.compute_fraction)
     return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]
-
-
-def spread(fractions: Sequence[float], count: int) -> list[int]:
-    """Rising indices of the `count` places that are closest to equal shares of the FLOPs.  `fractions`: the share before each place.
-
-    Raises InvalidConfig if there are fewer places.
-    """
-    if not 1 <= count <= len(fractions):
-        raise InvalidConfig(f"cannot add {count} exits; this network has places for 1..{len(fractions)}")
-    chosen = [-1]
-    for number in range(count):
-        target = (number + 1) / (count + 1)
-        allowed = range(chosen[-1] + 1, len(fractions) - (count - 1 - number))
-        chosen.append(min(allowed, key=lambda index: abs(fractions[index] - target)))
-    return chosen[1:]

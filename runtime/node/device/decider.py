@@ -16,8 +16,10 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.runtime import accounts
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
     Decided,
     DecidedBy,
     Decision,
@@ -32,8 +34,11 @@ from drlctl.runtime.messages import (
     client_of,
 )
 from drlctl.runtime.messages.feedback import MAX_DRIFTS
+from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.route_map import RouteReport
+from drlctl.runtime.node.device.auditor import Auditor
 from drlctl.runtime.node.device.hedging import device_only
+from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
@@ -79,8 +84,15 @@ class Decider:
         fallback: Fallback | None,
         budget_s: float,
         max_retries: int,
-        edges: EdgeChoice | None = None,
+        edges: EdgeChoice | None,
+        ledger: Ledger,
+        auditor: Auditor,
     ) -> None:
+        self._ledger = ledger
+        self._auditor = auditor
+        self._num_omitted = 0
+        self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
+        """When the budget next allows a report with requests, and one without; and when requests were last left out."""
         self._edges = edges
         self.fallback = fallback
         self.policies = Policies(node.releases)
@@ -93,7 +105,7 @@ class Decider:
         self._feedback = Feedback() if controller or self.policies.present else None
         self.outbox = Outbox()
         self._reported: object = None
-        """The state in the last report. An idle device reports a change at once."""
+        """The state in the last report. A resting device reports a change at once."""
 
     def decide(self, request: DeviceRequest, observation: Observation, at_s: float) -> list[Send | Chosen]:
         """A question to the request's client, if that decides; else the decision of the policy or the fallback."""
@@ -158,7 +170,7 @@ class Decider:
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
-        if not self._node.limits.allowance.allows(request.task.hosted.manifest, decision):
+        if not request.task.hosted.allowance.allows(request.task.hosted.manifest, decision):
             self._node.counters["loss_not_allowed"] += 1
             return False
         return True
@@ -197,6 +209,7 @@ class Decider:
         if event.change != "moving":
             self._node.releases.is_connected = False
             if event.change == "opened":
+                self._state_at_s = -math.inf
                 self.report_at(event.at_s)
             else:
                 self.outbox.on_closed()
@@ -239,6 +252,12 @@ class Decider:
             return view
         return replace(view, controller="connected" if self._node.releases.is_connected else "unreachable")
 
+    def view_goals(self, at_s: float) -> GoalViews:
+        """How the device stands with its goals."""
+        views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
+        note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
+        return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
+
     @property
     def drift(self) -> tuple[Drift, ...]:
         """The drift from the policies in use, the worst first."""
@@ -252,7 +271,7 @@ class Decider:
             self._timeouts[0][0] if self._timeouts else math.inf, self._feedback.due_at_s if self._feedback is not None else math.inf
         )
 
-    def tick(self, at_s: float, *, is_idle: bool) -> list[Send | Chosen]:
+    def tick(self, at_s: float, rest_s: float) -> list[Send | Chosen]:
         """Let the fallback decide the requests whose decisions are overdue, and send the reports that are due."""
         out: list[Send | Chosen] = []
         while self._timeouts and self._timeouts[0][0] <= at_s:
@@ -261,13 +280,13 @@ class Decider:
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 self._node.counters["decision_timeouts"] += 1
                 out.append(self._fall_back(request, "late_decision"))
-        if is_idle and self._reported != (
+        if rest_s and self._reported != (
             state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view, self._route_states(at_s))
         ):
             self._reported = state
             self.report_at(at_s)
         while self._feedback is not None and self._feedback.is_due(at_s):
-            out += self._report(self._feedback, at_s, is_idle=is_idle)
+            out += self._report(self._feedback, at_s, rest_s)
         return out
 
     def _routes(self, at_s: float) -> tuple[RouteReport, ...]:
@@ -277,9 +296,11 @@ class Decider:
     def _route_states(self, at_s: float) -> list[tuple[str, str]]:
         return [(route.edge, route.state) for route in self._routes(at_s)]
 
-    def _report(self, feedback: Feedback, at_s: float, *, is_idle: bool) -> list[Send]:
-        period_s = ROLLOUT_PERIOD_S if self._node.releases.rollout.candidate else REPORT_PERIOD_S
-        ended, origins = feedback.take(at_s, period_s, is_idle=is_idle)
+    def _report(self, feedback: Feedback, at_s: float, rest_s: float) -> list[Send]:
+        period_s = max(REPORT_PERIOD_S, rest_s)
+        if self._node.releases.rollout.candidate and rest_s < math.inf:
+            period_s = ROLLOUT_PERIOD_S
+        ended, origins = feedback.take(at_s, period_s)
         now = self._node.status(0, at_s)
         report = DeviceReport(
             name=now.name,
@@ -289,12 +310,33 @@ class Decider:
             ended=ended,
             origins=origins,
             policy=replace(self.view, digests={}),
-            is_idle=is_idle,
+            is_idle=rest_s > 0,
+            goals=self.view_goals(at_s),
             software=now.software,
             release=now.release,
             routes=self._routes(at_s),
         )
         for policy in self.policies.held:
             policy.read(report, at_s)
-        reports = self.outbox.pass_on(replace(report, drift=self.drift), at_s) if self._controller else []
-        return [Send(target="controller", peer=self._controller, message=each) for each in reports]
+        if not self._controller or (affordable := self._fit_budget(replace(report, drift=self.drift), at_s)) is None:
+            return []
+        return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
+
+    def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
+        """As much of a report as the budget for traffic allows now.  A rollout needs all reports, so it may spend more."""
+        balance = self._ledger.balance
+        if not balance.traffic.limit or (self._node.releases.rollout.candidate and not accounts.is_used_up(balance.traffic)):
+            return report
+        if report.ended and at_s >= self._details_at_s:
+            self._details_at_s = at_s + accounts.compute_pause_s(balance, len(msgspec.msgpack.encode(report)))
+            report = replace(report, num_omitted=self._num_omitted)
+            self._num_omitted = 0
+            return report
+        if report.ended:
+            self._omitted_at_s = at_s
+            self._num_omitted += len(report.ended)
+        if at_s < self._state_at_s:
+            self.report_at(self._state_at_s)
+            return None
+        self._state_at_s = at_s + min(accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S)
+        return replace(report, ended=(), origins=())

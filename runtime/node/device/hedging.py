@@ -115,7 +115,7 @@ class Hedging:
         return self._node.scheduler.would_admit(task, self._backups_of(task.hosted)[-1], at_s)
 
     def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
-        allowance = self._node.limits.allowance
+        allowance = hosted.allowance
         if (hosted.key, allowance) not in self._backups:
             self._backups[hosted.key, allowance] = backup_decisions(hosted.manifest, allowance)
         return self._backups[hosted.key, allowance]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from drlctl.runtime.accounts import is_used_up
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Status, Submit, client_of
+from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.policies import Assigned
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
@@ -19,7 +21,8 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payloa
 class Intake:
     """Turns a Submit into a request. `streams`: None without a frame filter."""
 
-    def __init__(self, node: NodeMachine, max_in_flight: int, streams: Streams | None) -> None:
+    def __init__(self, node: NodeMachine, max_in_flight: int, streams: Streams | None, ledger: Ledger) -> None:
+        self._ledger = ledger
         self.streams = streams
         self._node = node
         self._max_in_flight = max_in_flight
@@ -34,6 +37,11 @@ class Intake:
             return "bad_input", str(exc)
         if self._node.is_stopping:
             return "peer_lost", "the device is stopping"
+        if is_used_up(self._ledger.balance.energy):
+            return "overload", "the device has used up goals.energy_joules for now"
+        sends = assigned and submit.decision and submit.decision.cuts[0] < assigned.hosted.manifest.end(submit.decision)
+        if sends and is_used_up(self._ledger.balance.traffic):
+            return "overload", "the device has used up goals.traffic_bytes for now"
         if len(self._node.pipeline.tasks) >= self._max_in_flight:
             return "overload", f"{self._max_in_flight} requests are in flight"
         if (no_room := self._node.pipeline.no_room(submit.tenant, payload)) is not None:
@@ -105,7 +113,7 @@ class Intake:
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
             answer_bytes=self._answer_bytes[kind],
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
-            max_similarity=self._max_similarity(submit),
+            max_similarity=0.0 if is_used_up(self._ledger.balance.traffic) else self._max_similarity(submit),
             stream=stream,
         )
 

@@ -12,23 +12,27 @@ at once. It looks in the result cache after the decision, because the decision i
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
 unfinished requests fail at once (`peer_lost`), and the nodes above drop them without an answer.
 
-A device without clients becomes idle, and then sends little. The next message of a client wakes it.
+The Ledger has the accounts of the owner's goals, and the Auditor computes some requests again. With few requests or a small budget,
+the device sends few heartbeats and reports. Without clients it becomes idle, until the next message of one.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
 
-from drlctl.runtime import messages
+from drlctl.runtime import accounts, messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import unknown_name
 from drlctl.runtime.messages import JobView, Reason, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
+from drlctl.runtime.node.device.auditor import Auditor
 from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
 from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
+from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -47,8 +51,10 @@ from drlctl.runtime.protocol.events import (
     Tick,
     Undelivered,
 )
+from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import Fallback
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, Streams
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost
 from drlctl.runtime.topology import Topology
@@ -80,6 +86,7 @@ class DeviceMachine:
         fallback: Fallback | None = None,
         streams: Streams | None = None,
         read: ReadAnswer = read_answer,
+        ledger: Ledger | None = None,
     ) -> None:
         self.node = node
         self.job: ObservedJob = node.training
@@ -91,10 +98,16 @@ class DeviceMachine:
         self._idle_after_s = topology.idle_after_s
         self._used_at_s: float | None = None
         """When a client last sent a message, or the device last had work."""
-        self._is_idle = False
-        self.intake = Intake(node, topology.max_in_flight, streams)
-        self.observer = Observer(node, topology, self.requests, self._radio)
-        self.decider = Decider(node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges)
+        self._period_s = topology.telemetry_period_s
+        self._busy_until_s = math.inf
+        self._rest_s = 0.0
+        self.ledger = ledger or Ledger()
+        self._auditor = Auditor(node, self.requests, self.ledger)
+        self.intake = Intake(node, topology.max_in_flight, streams, self.ledger)
+        self.observer = Observer(node, topology, self.requests, self._radio, self.ledger)
+        self.decider = Decider(
+            node, self.requests, controller, fallback, topology.decision_budget_s, topology.max_in_flight, edges, self.ledger, self._auditor
+        )
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
         self._waiting = WaitingRoom(node, self.requests, self.hedging)
         self._standby = Standby(node, self.requests)
@@ -105,6 +118,7 @@ class DeviceMachine:
         node = self.node
         out: list[Instruction] = []
         try:
+            self.ledger.advance(node.limits.goals, event.at_s)
             if expired := node.pipeline.expire(event.at_s):
                 out += self._act(expired, event.at_s)
             effects = self._on_event(event)
@@ -117,6 +131,9 @@ class DeviceMachine:
                 out += self._act(self._decide(waiting, event.at_s), event.at_s)
             while (found := self._standby.find_next(event.at_s)) is not None:
                 out += self._act(self._end_standby(*found, event.at_s), event.at_s)
+            if (audit := self._auditor.take_next(self.observer.sizes, event.at_s)) is not None:
+                self.requests[audit.task.request_id] = audit
+                out += self._act(self._decide(audit, event.at_s), event.at_s)
             if node.scheduler.may_start:
                 out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
@@ -130,11 +147,15 @@ class DeviceMachine:
         match event:
             case Received():
                 if event.source == "down":
-                    self._wake(event.at_s)
+                    self._wake(event)
+                elif isinstance(event.message, messages.Result):
+                    self.ledger.charge_traffic(accounts.estimate_traffic(event.num_bytes))
                 return self._on_message(event)
             case Tick():
-                self._check_idle(event.at_s)
-                return [*self.decider.tick(event.at_s, is_idle=self._is_idle), *self.node.handle(event), *self._choose_edge(event)]
+                if event.traffic_bytes:
+                    self.ledger.correct_traffic(event.traffic_bytes)
+                self._set_rest(event.at_s)
+                return [*self.decider.tick(event.at_s, self._rest_s), *self.node.handle(event), *self._choose_edge(event)]
             case Inspected():
                 return self._on_inspected(event)
             case Undelivered(target="controller"):
@@ -163,7 +184,7 @@ class DeviceMachine:
             case "up", message if isinstance(message, messages.Leaving) or len(self.node.peers.active) > 1 + len(self.node.peers.further):
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case "down", Submit() as submit:
-                return self._on_submit(event, submit)
+                return [*self._give_way(event.at_s), *self._on_submit(event, submit)]
             case "down", messages.Decided() as answer:
                 return self.decider.on_answer(event.peer, answer)
             case "controller", messages.Rollout() as rollout:
@@ -192,6 +213,8 @@ class DeviceMachine:
                     out.append(effect)
                 case Chosen():
                     out += self._act(self._carry_out(effect, at_s), at_s)
+                case Finished() | Failed() if (audit := self._auditor.running) is not None and effect.task is audit.task:
+                    self._end_audit(audit, effect, at_s)
                 case Finished():
                     out += self._on_finished(effect, at_s)
                 case Failed():
@@ -203,6 +226,10 @@ class DeviceMachine:
         return out
 
     def _note(self, send: Send, at_s: float) -> None:
+        if send.target == "up" and send.num_bytes:
+            self.ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes))
+        elif isinstance(send.message, messages.Ping):
+            self.ledger.charge_traffic(accounts.HEARTBEAT_BYTES)
         if isinstance(send.message, Work):
             request = self.requests[send.request_id]
             self.outcomes.sent(request, send, at_s)
@@ -224,9 +251,12 @@ class DeviceMachine:
             self.observer.arrived(event.at_s)
         if refusal is not None:
             outcome = self.outcomes.refused(submit, *refusal, self._next_version(submit))
-            self.decider.ended(request_id, outcome)
+            self._count(request_id, outcome)
             return [Send(target="down", peer=event.peer, message=outcome)]
         assert assigned is not None, "a request without a model is refused"
+        assigned.hosted.allowance = self._auditor.find_allowance(assigned.hosted)
+        if assigned.policy is not None:
+            assigned.policy.keep_to(assigned.hosted.manifest, assigned.hosted.allowance)
         request = self.requests[request_id] = self.intake.accept(request_id, submit, event, assigned)
         request.is_of_application = not client.has_episode
         self.decider.accepted()
@@ -368,12 +398,17 @@ class DeviceMachine:
         request.clear_load()
         request.task.begin_again(request.input)
 
+    def _read_answer(self, finished: Finished) -> ExitAnswer | None:
+        task = finished.task
+        assert task.decision is not None, "a task finishes after its decision"
+        read = read_objects if task.wants_objects else self._read
+        return read(task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
+
     def _on_finished(self, finished: Finished, at_s: float) -> list[Instruction]:
         task = finished.task
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
-        result = (task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
-        answer = read_objects(*result) if task.wants_objects else self._read(*result)
+        answer = self._read_answer(finished)
         self.observer.routes.judge(request, task, at_s, is_valid=answer is not None)
         cancelled = []
         if request.overdue is not None and task is request.overdue.task:
@@ -390,12 +425,17 @@ class DeviceMachine:
             self.node.pipeline.hold(task)
             return self._act([chosen], at_s)
         outputs = finished.logits if request.submit.with_output else NO_PAYLOAD
-        if answer is None and request.has_own_floats and is_well_formed(*result):
+        if (
+            answer is None
+            and request.has_own_floats
+            and is_well_formed(task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
+        ):
             return [self._answer(request, "bad_input", "the model has no finite answer to these values", at_s, output=outputs)]
         if answer is None:
             return [self._answer(request, "internal", "the exit's answer has the wrong type or shape, or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
         self.intake.answered(request, answer, outputs)
+        self._auditor.sample(request, finished.logits)
         return [*cancelled, self._answer(request, "ok", "", at_s, answer, outputs)]
 
     def _answer(
@@ -415,8 +455,34 @@ class DeviceMachine:
         outcome = self.outcomes.ended(request, status, message, answer, self._next_version(request.submit), at_s)
         if task.decision is not None:
             self.observer.sizes.record(task.hosted, task.decision, *outcome.link_bytes)
-        self.decider.ended(task.request_id, outcome, request)
+        self._count(task.request_id, outcome, request)
         return Send(target="down", peer=task.sender, message=outcome, payload=output)
+
+    def _count(self, request_id: int, outcome: messages.Outcome, request: DeviceRequest | None = None) -> None:
+        """Charge and report an ended request. On a site, the misses of an experiment are not the application's."""
+        client = self.node.clients.get(client_of(request_id))
+        accounts.spend(self.ledger.balance.energy, outcome.energy_joules)
+        if outcome.status != "bad_input" and not (client and client.has_episode and self.node.releases.present.ref):
+            accounts.count_request(self.ledger.balance, outcome.status != "ok")
+        self.decider.ended(request_id, outcome, request)
+
+    # ------------------------------------------------------------ audits
+
+    def _give_way(self, at_s: float) -> Effects:
+        """Stop an audit that occupies the device, because a request has come."""
+        audit = self._auditor.running
+        if audit is None or audit.task.handed_at_s or self._auditor.is_urgent:
+            return []
+        cancelled = self.node.scheduler.cancel(audit.task)
+        self.node.pipeline.remove(audit.task)
+        self._end_audit(audit, None, at_s)
+        return cancelled
+
+    def _end_audit(self, audit: DeviceRequest, end: Effect | None, at_s: float) -> None:
+        del self.requests[audit.task.request_id]
+        accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(audit, at_s))
+        if isinstance(end, Finished) and self._read_answer(end) is not None:
+            self._auditor.compare(audit.task, end.logits)
 
     # ------------------------------------------------------------ edges, episodes, time and status
 
@@ -444,31 +510,43 @@ class DeviceMachine:
         if is_reset:
             self.observer.reset()
             self.outcomes.restart()
+            self._busy_until_s = math.inf
+            if self.node.releases.present.ref is None:  # a site's accounts go on
+                accounts.restart(self.ledger.balance)
         return [*failures, *started]
 
-    def _check_idle(self, at_s: float) -> None:
-        if self._used_at_s is None or self.requests or self.job.view(at_s) is not None:
-            self._wake(at_s)
-        elif at_s - self._used_at_s >= self._idle_after_s:
-            self._is_idle = True
-            for peer in self.node.peers.active:
-                peer.connection.heartbeat.is_resting = True
+    def _wake(self, event: Received) -> None:
+        self._used_at_s = event.at_s
+        if isinstance(event.message, Submit):
+            self._busy_until_s = heartbeat.extend_busy(self._busy_until_s, self._idle_after_s, event.at_s)
+        if self._rest_s:
+            self._set_rest(event.at_s)
+
+    def _set_rest(self, at_s: float) -> None:
+        """Fit the time between heartbeats and between reports to the requests and the budget."""
+        has_job = self.job.view(at_s) is not None
+        if self._used_at_s is None or self.requests or has_job:
+            self._used_at_s = at_s
+        peers = self.node.peers.active
+        rest_s = accounts.compute_pause_s(self.ledger.balance, len(peers) * accounts.HEARTBEAT_BYTES)
+        if at_s - self._used_at_s >= self._idle_after_s:
+            rest_s = math.inf
+        elif not has_job:
+            rest_s = max(rest_s, heartbeat.choose_rest_s(self._busy_until_s, self._idle_after_s, at_s))
+        if rest_s <= self._period_s:
+            rest_s = 0.0
+        if rest_s < self._rest_s:
+            self.decider.report_at(at_s + (REPORT_PERIOD_S if self.is_idle else rest_s))
+            if self._edges is not None and not rest_s:
+                self._edges.wake(at_s)
+        self._rest_s = rest_s
+        for peer in peers:
+            peer.connection.set_rest(rest_s, at_s)
 
     @property
     def is_idle(self) -> bool:
         """Whether it has not been used for a while, and saves energy."""
-        return self._is_idle
-
-    def _wake(self, at_s: float) -> None:
-        self._used_at_s = at_s
-        if not self._is_idle:
-            return
-        self._is_idle = False
-        self.decider.report_at(at_s)
-        for peer in self.node.peers.active:
-            peer.connection.wake(at_s)
-        if self._edges is not None:
-            self._edges.wake(at_s)
+        return self._rest_s == math.inf
 
     @property
     def next_tick_at_s(self) -> float:
@@ -485,6 +563,7 @@ class DeviceMachine:
             decisions=self.outcomes.totals.decisions(),
             latencies=self.outcomes.totals.latencies(),
             drift=self.decider.drift,
+            goals=self.decider.view_goals(at_s),
             policy=self.decider.view,
             edges=self._edges.views() if self._edges is not None else (),
             routes=self._edges.reports(at_s) if self._edges is not None else (),

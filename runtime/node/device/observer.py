@@ -7,9 +7,11 @@ from collections.abc import Mapping
 
 import msgspec
 
+from drlctl.runtime.accounts import compute_prices
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import Decision, JobView, Observation, Trends, client_of
+from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.device.routes import Routes, node_view
 from drlctl.runtime.node.machine import NodeMachine
@@ -23,7 +25,8 @@ from drlctl.runtime.topology import Topology
 class Observer:
     """The device's estimates: of arrivals, of trends, and of the load that its unfinished `requests` cause."""
 
-    def __init__(self, node: NodeMachine, topology: Topology, requests: Mapping[int, DeviceRequest], radio: Radio) -> None:
+    def __init__(self, node: NodeMachine, topology: Topology, requests: Mapping[int, DeviceRequest], radio: Radio, ledger: Ledger) -> None:
+        self._ledger = ledger
         self._node = node
         self._requests = requests
         self._radio = radio
@@ -88,6 +91,7 @@ class Observer:
             route=route.name,
             routes=routes,
             num_other_devices=route.num_other_devices,
+            prices=compute_prices(self._ledger.balance),
         )
 
     # ------------------------------------------------------------ after the decision

@@ -103,7 +103,7 @@ class Outcomes:
 
     def lost(self, request: DeviceRequest, at_s: float) -> None:
         """The request's decision was lost. The energy of its computation still counts."""
-        request.spent_joules = self._energy_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
+        request.spent_joules = self.measure_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
 
     def backup_ended(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
         """A backup gives no answer, because it has failed or is too late. What the device has computed of it still counts."""
@@ -152,7 +152,7 @@ class Outcomes:
             prediction=answer.prediction if answer is not None else None,
             confidence=answer.confidence if answer is not None else None,
             correct=_is_right(request, answer) if request.submit.label else None,
-            energy_joules=self._energy_joules(request, at_s),
+            energy_joules=self.measure_joules(request, at_s),
             link_bytes=(task.sent_bytes, edge.sent_bytes),
             down_bytes=(task.returned_bytes, edge.returned_bytes),
             leakage=1.0 if task.sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
@@ -166,7 +166,7 @@ class Outcomes:
             next_deadline_s=self._node.limits.deadline_s,
         )
 
-    def _energy_joules(self, request: DeviceRequest, at_s: float) -> float:
+    def measure_joules(self, request: DeviceRequest, at_s: float) -> float:
         """Energy for the request until `at_s`. A computation that continues after the deadline counts until the deadline."""
         task = request.task
         return self._power.above_idle_joules(_busy_s(task, at_s) + task.inspect_s) + request.spent_joules

@@ -39,7 +39,7 @@ class DeviceRequest:
     has_own_floats: bool = False
     """Whether the input has floats for a user's network. Those are not checked, because NaN may stand for a missing value."""
     max_similarity: float = 1.0
-    """As in Observation: the strictest of the limits of the device, the tenant and the request."""
+    """As in Observation: the strictest of the limits of the device, the tenant and the request; 0 while traffic is used up."""
     stream: StreamName | None = None
     """Set if the input is a frame of a stream."""
     filter_result: FilterResult | None = None

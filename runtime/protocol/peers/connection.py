@@ -162,7 +162,7 @@ class Connection:
             return []
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if beat.is_reachable and not beat.is_resting and not self._transfers and link_estimate.needs_probe(self.estimate, at_s):
+        if not self._transfers and heartbeat.take_probe(beat, self.estimate, at_s):
             sends.append(self.probe(at_s))
         return sends
 
@@ -171,10 +171,9 @@ class Connection:
         """When `tick` is due."""
         return heartbeat.next_tick_at_s(self.heartbeat)
 
-    def wake(self, at_s: float) -> None:
-        """End a rest, and ping at once. Until the answer, the last report counts as current, because there is no better guess."""
-        heartbeat.wake(self.heartbeat, self.estimate, at_s)
-        if self.is_reachable:
+    def set_rest(self, rest_s: float, at_s: float) -> None:
+        """Change the time between two pings. After an idle time the last report counts as current, because there is no better guess."""
+        if heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s) and self.is_reachable:
             self._pong_at_s = at_s
             self._acknowledged = None
 
@@ -210,7 +209,7 @@ class Connection:
                 self._leaving = "no"
             case "closed":
                 self.lost("its connection closed")
-            case "moving" if self.is_reachable and not self.heartbeat.is_resting:
+            case "moving" if self.is_reachable and (self._on_the_way or not self.heartbeat.rest_s):
                 heartbeat.on_progress(self.heartbeat, self.estimate, event.at_s)
 
     def lost(self, reason: str) -> None:

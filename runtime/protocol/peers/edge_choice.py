@@ -97,7 +97,7 @@ class EdgeChoice:
         return [*out, *self._reconsider(event.at_s), *self._update_routes(event.at_s), *self._release_former()]
 
     def wake(self, at_s: float) -> None:
-        """The device is no longer idle, so ask for offers at the next Tick."""
+        """The device is no longer resting, so ask for offers at the next Tick."""
         self._ask_at_s = self._update_at_s = at_s
 
     def _on_edge(self, edge: Peer, event: Received | ConnectionChanged) -> list[Instruction]:
@@ -130,7 +130,7 @@ class EdgeChoice:
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
         """Ask for an offer. The id is the time in microseconds, so the answer tells the round-trip time."""
         used_by = self._name if edge in self._peers.active else None
-        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.is_resting)
+        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.rest_s > 0)
         return [Send(target="up", peer=edge.name, message=query)] if edge.is_open else []
 
     def _update(self, at_s: float) -> list[Instruction]:
@@ -145,7 +145,7 @@ class EdgeChoice:
                 self._noted.add((edge.name, reason))
                 out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
         if at_s >= self._ask_at_s:
-            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.is_resting else at_s + ASK_S
+            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.rest_s else at_s + ASK_S
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
                 edge.num_unanswered += 1

@@ -1,7 +1,8 @@
 """The heartbeats of a connection: when to ping, and when the peer counts as lost.
 
 The peer is lost when nothing arrives from it for `timeout_s` and four times the deviation of its round trips. Time in which this process
-itself did not run does not count. An idle device lets the connection rest: it sends few pings, and silence counts only after a ping.
+itself did not run does not count. A device with few requests, or with a small budget, lets the connection rest: it sends few pings,
+and silence counts only after a ping.
 
 The compiled simulator compiles this module.
 """
@@ -12,11 +13,15 @@ import math
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstimate
-from drlctl.runtime.transport.tcp import RADIO_START_S
+from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstimate, needs_probe
+from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
 QUIET_PERIODS, HURRIED = 2, 4
 """After a silence of this many periods, pings are sent this many times as often. Each gives TCP a reason to repeat a lost packet."""
+BUSY_REQUESTS = 4.0
+"""A device is busy while it has more requests than this in half of `idle_after_s`, as an exponential average."""
+PINGS_PER_PROBE = 5
+"""During a rest.  A probe takes about as many bytes as these pings."""
 
 
 @dataclass(slots=True)
@@ -30,9 +35,12 @@ class Heartbeat:
     lost_at_s: float = math.inf
     """When the peer is lost unless something arrives."""
     next_ping_at_s: float = 0.0
-    is_resting: bool = False
+    rest_s: float = 0.0
+    """The time between two pings during a rest; 0 without a rest, and infinite for an idle device."""
     is_unconfirmed: bool = False
-    """Whether no message has arrived since the end of a rest."""
+    """Whether no message has arrived since the device was idle."""
+    num_since_probe: int = 0
+    """Pings since the last probe."""
 
 
 def next_multiple(period_s: float, at_s: float) -> float:
@@ -59,9 +67,12 @@ def is_silent(beat: Heartbeat, at_s: float) -> bool:
 
 def on_ping(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A ping that was due is sent."""
-    if beat.is_resting:
+    if beat.is_reachable and beat.lost_at_s == math.inf:
+        beat.lost_at_s = at_s + patience_s(beat, link) + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
+    if beat.rest_s >= IDLE_PERIOD_S:
         beat.next_ping_at_s = next_multiple(max(IDLE_PERIOD_S, beat.period_s), at_s)
-        beat.lost_at_s = at_s + patience_s(beat, link) + RADIO_START_S if beat.is_reachable else math.inf
+    elif beat.rest_s:
+        beat.next_ping_at_s = at_s + beat.rest_s
     elif beat.is_reachable and at_s - beat.heard_at_s > QUIET_PERIODS * beat.period_s:
         beat.next_ping_at_s = at_s + beat.period_s / HURRIED
     elif beat.next_ping_at_s <= 0:
@@ -74,7 +85,7 @@ def on_progress(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A message has arrived, or a large one moves."""
     beat.is_reachable = True
     beat.heard_at_s = at_s
-    beat.lost_at_s = math.inf if beat.is_resting else at_s + beat.timeout_s + 4 * link.deviation_s
+    beat.lost_at_s = math.inf if beat.rest_s else at_s + beat.timeout_s + 4 * link.deviation_s
 
 
 def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
@@ -84,9 +95,46 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
     link.is_current = False
 
 
-def wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
-    """End a rest, and ping at once. The last rate counts as due for a probe, and not as older, because there is no better guess."""
-    beat.is_resting = False
+def take_probe(beat: Heartbeat, link: LinkEstimate, at_s: float) -> bool:
+    """Whether a probe follows this ping on an empty link."""
+    beat.num_since_probe += 1
+    is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(1.0, beat.rest_s / IDLE_PERIOD_S)
+    if is_early or not (beat.is_reachable and needs_probe(link, at_s)):
+        return False
+    beat.num_since_probe = 0
+    return True
+
+
+def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
+    """Until when a device is busy after a further request.  That time is infinite before its first request."""
+    memory_s = idle_after_s / 2
+    if busy_until_s == math.inf:
+        return at_s + memory_s
+    return at_s + memory_s * math.log(math.exp((busy_until_s - at_s) / memory_s) + 1 / BUSY_REQUESTS)
+
+
+def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
+    """The rest of a device that is not idle: about two gaps between requests, or 0 while it is busy."""
+    if at_s <= busy_until_s:
+        return 0.0
+    return idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
+
+
+def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) -> bool:
+    """Change the time between two pings.  Returns whether the device was idle until now."""
+    wakes = rest_s < beat.rest_s == math.inf
+    if wakes:
+        _wake(beat, link, at_s)
+    if rest_s <= beat.period_s:
+        rest_s = 0.0
+    if rest_s < beat.rest_s:
+        beat.next_ping_at_s = min(beat.next_ping_at_s, at_s + rest_s)
+    beat.rest_s = rest_s
+    return wakes
+
+
+def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
+    """Ping at once. The last rate counts as due for a probe, and not as older, because there is no better guess."""
     beat.next_ping_at_s = at_s
     link.is_current = False
     if link.measured_at_s > -math.inf:

@@ -159,9 +159,9 @@ class Peers:
 
     def _activate(self, peer: Peer) -> None:
         """Estimates and failures from an earlier use are forgotten."""
-        is_resting = self.up is not None and self.up.heartbeat.is_resting
+        rest_s = self.up.heartbeat.rest_s if self.up is not None else 0.0
         peer.connection = peer.connection.leading_to(peer.name)
-        peer.connection.heartbeat.is_resting = is_resting
+        peer.connection.heartbeat.rest_s = rest_s
         peer.breakers = Breakers()
         if peer not in self.active:
             self.active.append(peer)

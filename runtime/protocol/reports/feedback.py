@@ -43,7 +43,7 @@ class Feedback:
         if len(self._waiting) >= MAX_ENDED:
             self.due_at_s = 0.0
 
-    def take(self, at_s: float, period_s: float, *, is_idle: bool) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+    def take(self, at_s: float, period_s: float) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
         """The requests of the next report, and their origins."""
         ended: list[Ended] = []
         origins: list[DecisionOrigin] = []
@@ -56,7 +56,7 @@ class Feedback:
             if one.origin is not None:
                 origins.append(replace(one.origin, age_s=min(at_s - one.observed_at_s, MAX_AMOUNT)))
         del self._waiting[: len(ended)]
-        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if is_idle else at_s + period_s
+        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
         return tuple(ended), tuple(origins)
 
     def is_due(self, at_s: float) -> bool:
@@ -89,7 +89,7 @@ class Outbox:
         while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
             made_at_s, held = self.held.popleft()
             origins = tuple(replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins)
-            reports.append(replace(report, ended=held.ended, origins=origins))
+            reports.append(replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted))
         return reports or [replace(report, ended=(), origins=())]
 
 

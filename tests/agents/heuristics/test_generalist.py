@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from benchmarks.train_generalist.__main__ import IGNORED, draw_worlds, train_generalist
 from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import World
-from drlctl.agents.heuristics.generalist import COST_OF_MISS, WEIGHTS, make_generalist
+from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
@@ -36,13 +36,6 @@ def test_worlds_depend_only_on_their_seed() -> None:
     """The same seed gives the same world, and others differ in machines, links and load."""
     assert msgspec.json.encode(first_worlds()) == msgspec.json.encode(WORLDS)
     assert len({world.scenario.workload.deadline_s for world in WORLDS}) == 3
-
-
-def test_costs_have_common_units() -> None:
-    """In every world a missed request costs the same, apart from its energy."""
-    for scenario, *_ in WORLDS:
-        prices = scenario.objective
-        assert prices.latency_per_s * scenario.workload.deadline_s + prices.miss + prices.error == pytest.approx(COST_OF_MISS)
 
 
 def test_a_mixed_environment_joins_its_parts() -> None:

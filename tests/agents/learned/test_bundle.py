@@ -295,12 +295,10 @@ def test_another_catalogue_is_refused(path: Path) -> None:
 def test_a_bundle_with_a_digest_of_its_features_is_loaded(path: Path) -> None:
     """It is from a drlctl in which features had no version number."""
     _reseal(path, feature_schema="9da0a073928c166b")
-    bundle = load_bundle(path)
-    assert bundle.manifest.features == "1"
+    assert load_bundle(path).is_rule
 
 
-def test_a_bundle_with_the_feature_of_loading_times_is_loaded_without_it(tmp_path: Path) -> None:
-    """That feature is 0 for a model in memory, so its weights have no effect."""
+def test_a_bundle_with_older_features_decides_as_its_rule(tmp_path: Path) -> None:
     plain = make_bundle()
     wider = np.pad(plain.arrays["candidate_weight"], ((0, 0), (0, 1)), constant_values=7)
     network = msgspec.structs.replace(plain.manifest.network, candidate_size=wider.shape[1])
@@ -315,6 +313,6 @@ def test_a_bundle_with_the_feature_of_loading_times_is_loaded_without_it(tmp_pat
 
     loaded = load_bundle(tmp_path / "old")
     loaded.check_decides(plain.manifest.cost_model)
-    np.testing.assert_equal(loaded.arrays, plain.arrays)
+    assert loaded.is_rule
     save_bundle(loaded, tmp_path / "again")
     assert load_bundle(tmp_path / "again").manifest.network == plain.manifest.network

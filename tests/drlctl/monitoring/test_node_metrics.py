@@ -12,6 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.monitoring.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport, Submit
+from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -95,7 +96,10 @@ def test_every_metric_has_values() -> None:
     health, drift = NodeHealth(), (Drift(part="edge", expected_s=0.01, measured_s=0.02),)
     health.update(
         msgspec.structs.replace(
-            served_device().status(0, 1.5), drift=drift, policy=PolicyView(digests={"tiny": "a"}, controller="connected")
+            served_device().status(0, 1.5),
+            goals=(GoalView("in_time", "met", 0.9, 1.0),),
+            drift=drift,
+            policy=PolicyView(digests={"tiny": "a"}, controller="connected"),
         )
     )
     names = {family.name for family in text_string_to_metric_families(health.exposition().decode()) if family.samples}

@@ -107,7 +107,7 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]))
+    bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]))
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
     for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
@@ -116,29 +116,29 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
     assert not device.node.counters["fallbacks"]
 
 
-@pytest.mark.parametrize("setting", ['allow_lossy=["int9"]', "max_changed_answers=5"])
+@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int9"]', "goals.changed_answers=5"])
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
-        scenario_of([f"workload.{setting}"])
+        scenario_of([setting])
 
 
 def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
     task = manifest_profile(replace(OWN, models=("small", "large")))
     with pytest.raises(InvalidConfig, match="cannot limit a task"):
-        allowed_decisions(task, scenario_of(["workload.max_changed_answers=0"]))
+        allowed_decisions(task, scenario_of(["goals.changed_answers=0"]))
     assert {each.variant for each in allowed_decisions(task, scenario_of([]))} == {"fp32"}
 
 
 @pytest.mark.parametrize(
     ("settings", "is_allowed"),
-    [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "workload.max_changed_answers=0.001"], False)],
+    [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "goals.changed_answers=0.001"], False)],
 )
 def test_the_switch_for_confident_exits_allows_only_those_and_keeps_to_a_share(settings: list[str], is_allowed: bool) -> None:
     profile = manifest_profile(OWN)
     variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
     decisions = generalist_for(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
     assert any(each.early_exit for each in decisions) == is_allowed
-    assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
+    assert {each.exit for each in decisions} == {1}
 
 
 def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
@@ -157,9 +157,9 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     releases = ReleaseFolder(tmp_path)
-    changes = [("max_changed_answers=0", {"fp32"}), ('allow_lossy=["int8"]', {"fp32", "int8"})]
+    changes = [("goals.changed_answers=0", {"fp32"}), ('workload.allow_lossy=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
-        done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", f"workload.{setting}"])
+        done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting])
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release
         decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
@@ -169,7 +169,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
-    wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["workload.max_changed_answers=1"]), "greedy")
+    wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]), "greedy")
     policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))

@@ -90,9 +90,10 @@ def test_candidates_are_the_predictors_numbers() -> None:
     slack_s = raw.deadline_s[:, None] - prediction.latency_s
     with_queues = QueuePrice(MODEL).values(raw).T
     best = np.where(prediction.allowed, with_queues, np.inf).min(axis=1, keepdims=True)
-    prior = np.where(prediction.allowed, with_queues - best, BOUND)
+    of_miss = 4 * T + 1 + 2
+    prior = np.where(prediction.allowed, (with_queues - best) / (2 * (best + of_miss / 100)), BOUND)
     expected = {
-        "cost": np.where(np.isfinite(with_queues), prediction.cost, BOUND),
+        "cost": np.where(np.isfinite(with_queues), 4 * prediction.cost / of_miss, BOUND),
         "prior_cost": prior,
         "latency": prediction.latency_s / T,
         "wait": prediction.wait_s / T,
@@ -138,6 +139,8 @@ def test_state_fields_by_hand() -> None:
         arrival_rate_per_s=20.0,
         neighbours_load=0.9,
         radio_idle_s=2.0,
+        prices=(1.0, 0.5 / float(np.mean(MODEL.uplink_bytes)), 1e6),
+        num_other_devices=3,
         uplink__overdue_s=0.015,
         trends=Trends(
             num_requests=1, gap_s=0.3 / np.e, recent_gap_s=0.3 / np.e**3, uplink_bytes_per_s=1e6 * np.e**3, uplink_spread=0.2,
@@ -151,6 +154,7 @@ def test_state_fields_by_hand() -> None:
         "edge_num_own": 0.25, "edge_num_waiting": 0.5, "num_in_flight": 0.375, "arrivals": 1.5, "deadline": 0.5,
         "uplink_overdue": 0.4, "uplink_trend": -1.0, "uplink_spread": 0.2, "log_gap": -0.5, "arrival_trend": 2.0,
         "mean_edge_backlog": 0.2, "neighbours_load": 0.9, "mean_neighbours_load": 0.7, "radio_idle": 0.0,
+        "latency_price": (1.2 / 8.4) ** 0.5, "error_price": (2 / 8.4) ** 0.5, "byte_price": 0.5, "joule_price": 1, "log_others": np.log(2),
     }  # fmt: skip
     state = ENCODER.encode_one(observation).state[0]
     assert set(expected) == set(STATE)

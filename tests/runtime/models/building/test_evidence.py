@@ -118,9 +118,9 @@ def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path
     assert 200 < evidence.num_examples <= 270 - 270 // 6, "the calibration has seen a sixth"
     assert 3 / 90 < evidence.bound < 0.05
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
-    (setting,) = (word for word in capsys.readouterr().out.split() if word.startswith("workload.max_changed_answers"))
+    (setting,) = (word for word in capsys.readouterr().out.split() if word.startswith("goals.changed_answers"))
     assert list_choices(tmp_path, setting)
-    assert not list_choices(tmp_path, "workload.max_changed_answers=0.03")
+    assert not list_choices(tmp_path, "goals.changed_answers=0.03")
     assert not list_choices(tmp_path)
 
 
@@ -130,13 +130,13 @@ def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_in
     evidence = add_classifier(tmp_path, pictures).manifest.evidence["int8"]
     assert evidence.num_examples == 3 * evidence.num_changed, "each class has as many examples as the rarest"
     assert (evidence.bound, evidence.worst_class) == (1, f"blue: {evidence.num_changed} of {evidence.num_changed}")
-    assert not any("int8" in choice for choice in list_choices(tmp_path, "workload.max_changed_answers=0.5"))
+    assert not any("int8" in choice for choice in list_choices(tmp_path, "goals.changed_answers=0.5"))
 
 
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
     engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
     assert "2 of 3 classes" in engine.manifest.evidence["int8"].lack
-    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
     assert list_choices(tmp_path, 'workload.allow_lossy=["int8"]') == {"int8"}
     assert list_choices(tmp_path, 'workload.allow_lossy=["jpeg90/2"]') == {"jpeg90/2"}
     for number, lamp in enumerate((RED, BLUE)):
@@ -176,12 +176,12 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
     engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
-    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
     printed = capsys.readouterr().out
     assert "not enough evidence" in printed
     assert "100.0%" not in printed
-    assert "max_changed_answers" not in printed
+    assert "changed_answers" not in printed
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
     assert engine.manifest.evidence["int8"].lack, "a constant would give all answers of this sample"
-    assert not list_choices(tmp_path, "workload.max_changed_answers=0.5")
+    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
     for outputs in answers(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
         assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
 

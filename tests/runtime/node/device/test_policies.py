@@ -61,6 +61,9 @@ class FixedPolicy:
         self.seen = observation
         return OwnDecision(self.decision, self.reason, 0.001)
 
+    def keep_to(self, manifest: object, allowance: object) -> None:
+        """It has only one decision."""
+
     def read(self, report: DeviceReport, at_s: float) -> None:
         """It has no drift."""
 

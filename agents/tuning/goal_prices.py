@@ -1,0 +1,67 @@
+"""Long simulated episodes under goals, and the prices at which the devices' accounts settle in them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.policy import BatchPolicy
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.objective import price_miss
+from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.runtime.accounts import view_goals
+from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages.goals import Goals, GoalViews
+from drlctl.runtime.profiling.profile import Profile
+
+NUM_REQUESTS = 3000
+"""Of a single device.  Prices need some hundred requests to settle."""
+NUM_EPISODES, NUM_EPISODES_SLOW = 24, 2
+FIRST_SEED = 850_000
+
+
+class GoalRun(NamedTuple):
+    """The end of some episodes, each of which was one period."""
+
+    devices: list[GoalViews]
+    latency_s: float
+    """The mean of the answered requests."""
+    in_time: float
+
+
+def run_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, first_seed: int = FIRST_SEED) -> GoalRun:
+    """Simulate a policy.  Each episode has its share of the budgets."""
+    num_requests = max(scenario.workload.num_requests, scenario.episodes_like(NUM_REQUESTS))
+    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=num_requests))
+    num_episodes = scenario.episodes_like(NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
+    sim = simulator_class(scenario)(scenario, profile, num_episodes, decisions=policy.decisions, pool_size=1)
+    raw = sim.reset(range(first_seed, first_seed + num_episodes))
+    totals = np.zeros(3)
+    for _ in range(sim.num_requests - 1):  # the last step would begin new accounts
+        step = sim.step(policy.choose(raw))
+        totals += len(step.ended.env), step.ended.answered.sum(), step.ended.latency_s @ step.ended.answered
+        raw = step.raw
+    num_ended, num_answered, total_s = totals.tolist()
+    return GoalRun([tuple(view_goals(each)) for each in sim.list_accounts()], total_s / max(num_answered, 1), num_answered / num_ended)
+
+
+def fix_prices(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
+    """The scenario with weights in place of its goals: the median prices of devices that decide by the queue price.
+
+    Tuning and training minimise this Lagrangian.  A policy sees weights and prices alike, so it follows a device's own prices later.
+    """
+    if not scenario.goals.has_prices:
+        return scenario
+    run = run_goals(scenario, profile, QueuePrice(untuned(build_catalogue_costs(scenario, profile, decisions=decisions))))
+    weights = scenario.objective
+    unit = price_miss(weights, scenario.workload.deadline_s)
+    for views in zip(*run.devices, strict=True):
+        name = {"in_time": "miss", "traffic_bytes": "uplink_per_byte", "energy_joules": "energy_per_joule"}[views[0].name]
+        weights = replace(weights, **{name: getattr(weights, name) + unit * float(np.median([view.price for view in views]))})
+    return replace(scenario, objective=weights, goals=Goals(changed_answers=scenario.goals.changed_answers))

@@ -1,0 +1,139 @@
+"""Benchmark of goals: 24 cameras on measured links that worsen.  SIMULATED.
+
+    python -m benchmarks.goals TRACES [--table CSV]
+
+TRACES is a folder of trace files.  Each camera plays whole traces: of the best third, then of the middle one, then of the worst.
+The goals are 99 % in time, with half of the traffic or 70 % of the energy that the generalist uses without goals.
+`possible` counts the cameras on which any of these policies, or any of 12 sets of fixed weights, meets the goals.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gzip
+import itertools
+import json
+import tempfile
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
+from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.make import resolve
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import load_scenario, with_settings
+from drlctl.envs.workload import mean_rate_per_s
+from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.tables.config import load_tables
+from drlctl.runtime.transport.link_rates import TraceRate
+
+NUM_REQUESTS, NUM_DRIVES, FIRST_SEED = 5400, 96, 70_000
+SHARES = {"traffic_bytes": 0.5, "energy_joules": 0.7}
+OF_TABLE = (
+    "workload.rate_per_s=4", "workload.burst_rate_per_s=10", "workload.calm_s=6", "workload.burst_s=2", "workload.deadline_s=0.4",
+    "topology.uplink.emulated=true", "topology.wan.emulated=true",
+    "topology.uplink.delay_s=0.02", "topology.uplink.jitter_s=0.008", "topology.wan.delay_s=0.015",
+)  # fmt: skip
+
+
+def load_worlds(table: Path | None) -> dict[str, Pair]:
+    """The two shipped models, and that of a table, with the heartbeats of a site."""
+    worlds = {name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")}
+    if table is not None:
+        profile = profile_from_tables(load_tables(table, ""))
+        worlds[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).of_model(profile.model), profile)
+    return {name: Pair(*world) for name, world in worlds.items()}
+
+
+def read_uplinks(folder: Path) -> list[dict[str, list[float]]]:
+    """The traces of mobile uplinks and of 3G, the fastest first."""
+    lines = [json.loads(line) for path in sorted(folder.glob("*.jsonl.gz")) for line in gzip.decompress(path.read_bytes()).splitlines()]
+    return sorted((line for line in lines if line["direction"] == "up" or line["tech"] == "3G"), key=lambda line: -np.median(line["mbps"]))
+
+
+def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: Path) -> TraceRate:
+    rng = np.random.default_rng(0)
+    with path.open("w") as file:
+        for _ in range(NUM_DRIVES):
+            times_s, rates = [0.0], []
+            while times_s[-1] < 1.3 * duration_s:
+                third = min(int(3 * times_s[-1] / duration_s), 2)
+                trace = traces[int((third + rng.random()) * len(traces) / 3)]
+                times_s += (times_s[-1] + np.cumsum(np.diff(trace["t"]))).tolist()
+                rates += trace["mbps"][:-1]
+            print(json.dumps({"t": times_s[:-1], "mbps": rates}), file=file)
+    return TraceRate(path=str(path), from_start=True)
+
+
+def on_uplink(world: Pair, rate: TraceRate) -> Pair:
+    topology = world.scenario.topology
+    return Pair(replace(world.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), world.profile)
+
+
+class WithoutPrices:
+    """A policy that does not see the prices of goals.  Its device still stops when a budget is used up."""
+
+    def __init__(self, policy: BatchPolicy) -> None:
+        self.decisions = policy.decisions
+        self._policy = policy
+
+    def choose(self, raw):
+        raw.prices = None
+        return self._policy.choose(raw)
+
+
+def find_meeting(run: GoalRun) -> np.ndarray:
+    return np.array([time.value >= time.limit and budget.value <= budget.limit for time, budget in run.devices])
+
+
+def compare(name: str, world: Pair, budget: str) -> None:
+    short, profile = world
+    period_s = NUM_REQUESTS / mean_rate_per_s(short.workload)
+
+    def run(goals: Goals, policy) -> GoalRun:
+        scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
+        return run_goals(scenario, profile, policy, FIRST_SEED)
+
+    today = run(Goals(period_s=period_s, **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
+    limit = SHARES[budget] * float(np.mean([view.value for (view,) in today.devices]))
+    goals = Goals(in_time=0.99, period_s=period_s, **{budget: limit})
+    anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
+    catalogue = build_catalogue_costs(with_queue_factors(replace(anywhere, goals=goals), profile), profile)
+    runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
+    runs["generalist without prices"] = run(goals, WithoutPrices(make_generalist(catalogue)))
+    possible = np.any([find_meeting(each) for each in runs.values()], axis=0)
+    weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
+    for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
+        if not possible.all():
+            objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
+            possible |= find_meeting(run(goals, WithoutPrices(QueuePrice(replace(catalogue, objective=objective)))))
+    print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | | |")
+    for policy, found in runs.items():
+        used = [view.value / view.limit for _, view in found.devices]
+        missed = [time.state for (time, _), meets in zip(found.devices, find_meeting(found), strict=True) if not meets]
+        figures = f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} | {find_meeting(found).sum()} | {possible.sum()}"
+        print(f"| {name} | {budget} | {policy} | {figures} | {missed.count('out of reach')} | {missed.count('at risk')} |", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("traces", type=Path)
+    parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
+    given = parser.parse_args()
+    print("| world | budget | policy | in time | ms | most used | meet | possible | say out of reach | say at risk |\n" + "|---" * 10 + "|")
+    with tempfile.TemporaryDirectory() as folder:
+        for name, (scenario, profile) in load_worlds(given.table).items():
+            rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / mean_rate_per_s(scenario.workload), Path(folder, name))
+            for budget in SHARES:
+                compare(name, on_uplink(Pair(with_settings(scenario, ["objective.error=20"]), profile), rate), budget)
+
+
+if __name__ == "__main__":
+    main()

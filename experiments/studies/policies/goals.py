@@ -1,0 +1,101 @@
+"""The check of goals in the simulator: whether a policy meets them, and what it gains without each, or with other budgets."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.goal_prices import run_goals
+from drlctl.envs.scenario import Scenario
+from drlctl.experiments.output.report import Block, Grid, Plot, Text
+from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, summarise_goals
+from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+BUDGETS = ("traffic_bytes", "energy_joules")
+FACTORS = (0.25, 0.5, 2.0, 4.0)
+FIRST_SEED = 750_000
+
+
+class GoalRow(msgspec.Struct, frozen=True):
+    """The results with the given goals, or with one of them changed."""
+
+    changed: str
+    factor: float
+    """On that goal; 0 if it is left out."""
+    latency_s: float
+    in_time: float
+    states: dict[GoalName, dict[GoalState, int]]
+    """The numbers of simulated devices."""
+
+
+def check_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, progress: Progress) -> list[GoalRow]:
+    """A row for the given goals, and then one for each change."""
+    goals = scenario.goals
+    changes = [("in_time", 0.0), *((name, factor) for name in BUDGETS for factor in (*FACTORS, 0.0))]
+    cases = {("", 1.0): goals}
+    cases |= {
+        (name, factor): replace(goals, **{name: factor * limit or None}) for name, factor in changes if (limit := getattr(goals, name))
+    }
+    rows: list[GoalRow] = []
+    for change, changed in cases.items():
+        progress("checking the goals", len(rows) / len(cases))
+        run = run_goals(replace(scenario, goals=changed), profile, policy, FIRST_SEED)
+        summaries = summarise_goals({str(index): views for index, views in enumerate(run.devices)})
+        rows.append(GoalRow(*change, run.latency_s, run.in_time, {one.worst.name: one.num_devices for one in summaries}))
+    return rows
+
+
+def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
+    """A verdict on each goal, the table of all rows, and the trade-off."""
+    if not rows:
+        return []
+    given = rows[0]
+    lines = ["Goals in long SIMULATED episodes, with the bundle or else the generalist:"]
+    for name, counts in given.states.items():
+        without = next(row for row in rows if (row.changed, row.factor) == (name, 0))
+        states = ", ".join(f"{state} on {counts[state]}" for state in GOAL_STATES if counts[state])
+        effect = (
+            f"{1e3 * (given.latency_s - without.latency_s):+z.0f} ms and {100 * (given.in_time - without.in_time):+z.2f} points in time"
+        )
+        lines.append(f"{name} is {states} of {sum(counts.values())} devices; it means {effect}")
+    grid = Grid(
+        header=("goals", "in time", "mean ms", *(f"meet {name}" for name in given.states)),
+        rows=tuple(_list_cells(row, given) for row in rows),
+        name="goals",
+    )
+    caption = "Mean latency and missed deadlines with smaller and larger budgets."
+    return [Text(lines), grid, Plot(name="goals", title="What the budgets cost", caption=caption, draw=partial(_draw, rows))]
+
+
+def _list_cells(row: GoalRow, given: GoalRow) -> tuple[str, ...]:
+    label = f"{row.changed} x {row.factor:g}" if row.factor else f"without {row.changed}"
+    num_met = (str(row.states[name]["met"]) if name in row.states else "" for name in given.states)
+    return label if row.changed else "as given", f"{row.in_time:.2%}", f"{1e3 * row.latency_s:.0f}", *num_met
+
+
+def _draw(rows: Sequence[GoalRow]) -> Figure | None:
+    from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
+
+    figure = Figure(figsize=(COLUMN_INCHES, 3.2))
+    latency, misses = figure.subplots(2, sharex=True)
+    for name in filter(rows[0].states.__contains__, BUDGETS):
+        line = sorted((row for row in rows if row.factor and row.changed in ("", name)), key=lambda row: row.factor)
+        factors = [row.factor for row in line]
+        latency.plot(factors, [1e3 * row.latency_s for row in line], marker="o", label=name)
+        misses.plot(factors, [100 * (1 - row.in_time) for row in line], marker="o")
+    if not latency.lines:
+        return None
+    latency.set(ylabel="latency, ms")
+    misses.set(xlabel="budget, as a multiple of the given one", ylabel="missed, %", xscale="log")
+    plain_log(misses.xaxis)
+    legend_below(figure, *latency.get_legend_handles_labels())
+    return figure

@@ -1,0 +1,218 @@
+"""The accounts with which a device turns its goals into prices, by dual ascent.
+
+Each goal has a debt, which grows with every miss, byte or joule, and shrinks at the rate that the goal allows.  The price rises
+exponentially with the debt, so it settles where the device keeps that rate.  Prices are multiples of the cost of a miss.
+
+A budget holds for a period that begins at any time: spending stops when the last period has used it up.  So that the first period is
+not spent at once, the time before it counts as spent evenly.  A device that must be in time keeps a reserve for when it misses deadlines.
+
+Source: Neely, Stochastic Network Optimization, 2010, chapter 4 (virtual queues).  The compiled simulator compiles this module.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from drlctl.runtime.messages.goals import GoalName, Goals, GoalState, GoalView
+
+NUM_SLOTS = 30
+"""Parts of a period, such as the days of a month."""
+USABLE_SHARE, LAST_SHARE = 0.98, 0.04
+"""Spending stops at this share of a budget, because requests may be on their way.  In so much before that, the price rises to its top."""
+STEADY_PACE, CAREFUL_PACE, RESERVE_PACE = 0.9, 0.75, 6.0
+"""Budgets that a device spends in a period, without and with a goal for time; and further reserves at the highest price of a miss."""
+MOST_DEBT = 0.08
+"""As a share of a budget."""
+BYTE_PRICE, JOULE_PRICE, PRICE_RANGE = 1e-9, 1e-4, 1e7
+"""From no debt to the most, a price rises from about the first or the second of these by the factor of the third."""
+AIMED_MISSES = 0.5
+"""A device aims at this share of the allowed misses, because they come in bursts."""
+MOST_MISSES, MISS_RANGE = 20.0, 100.0
+"""With a debt of so many misses, a miss counts so many times."""
+HIGH_DEBT = 0.9
+"""From this share of the most debt, a goal is at risk."""
+PACKET_FACTOR, MESSAGE_BYTES, HEARTBEAT_BYTES = 1.08, 300.0, 1300.0
+"""The modelled traffic: a factor for the packet headers of a payload, the further bytes of its message, and a ping with its answer."""
+CONTROL_SHARE = 0.025
+"""Heartbeats, probes, reports and the requests in reports each get about this share of the traffic."""
+
+
+@dataclass(slots=True)
+class Window:
+    """A sum over the last period, and at most two slots more."""
+
+    total: float = 0.0
+    slots: Annotated[list[float], NUM_SLOTS + 2] = field(default_factory=lambda: [0.0] * (NUM_SLOTS + 2))
+    """The newest first.  The oldest fades while the newest fills."""
+
+
+@dataclass(slots=True)
+class Budget:
+    """The account of bytes or joules.  A limit of 0 stands for none."""
+
+    limit: float = 0.0
+    debt: float = 0.0
+    unknown_share: float = 1.0
+    """The part of the last period that was before the account began."""
+    spent: Window = field(default_factory=Window)
+
+
+@dataclass(slots=True)
+class Accounts:
+    """The accounts of one device."""
+
+    period_s: float = 1.0
+    slot_left: float = 1.0
+    """The share of the newest slot that is still to come."""
+    in_time: float = 0.0
+    """The goal; 0 for none."""
+    miss_debt: float = MOST_MISSES / 2
+    requests: Window = field(default_factory=Window)
+    misses: Window = field(default_factory=Window)
+    traffic: Budget = field(default_factory=Budget)
+    energy: Budget = field(default_factory=Budget)
+
+
+def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
+    """Give the accounts these goals, and return them.  Only another period begins them anew."""
+    if goals.period_s != accounts.period_s:
+        restart(accounts)
+    accounts.period_s = goals.period_s
+    accounts.in_time = goals.in_time or 0.0
+    accounts.traffic.limit = goals.traffic_bytes or 0.0
+    accounts.energy.limit = goals.energy_joules or 0.0
+    return accounts
+
+
+def restart(accounts: Accounts) -> None:
+    """Forget the past, as at the start of an episode."""
+    advance(accounts, 2 * accounts.period_s)
+    accounts.slot_left = accounts.traffic.unknown_share = accounts.energy.unknown_share = 1.0
+    accounts.miss_debt = MOST_MISSES / 2
+
+
+def advance(accounts: Accounts, duration_s: float) -> None:
+    """Let time pass, which pays off debts and moves the windows."""
+    share = min(duration_s / accounts.period_s, 2.0)
+    _pay_off(accounts, accounts.traffic, share)
+    _pay_off(accounts, accounts.energy, share)
+    num_slots = share * NUM_SLOTS
+    while num_slots > 0:
+        step = min(num_slots, accounts.slot_left)
+        _fade(accounts.requests, step / accounts.slot_left)
+        _fade(accounts.misses, step / accounts.slot_left)
+        _fade(accounts.traffic.spent, step / accounts.slot_left)
+        _fade(accounts.energy.spent, step / accounts.slot_left)
+        accounts.slot_left = accounts.slot_left - step or 1.0
+        num_slots -= step
+
+
+def _fade(window: Window, share: float) -> None:
+    """Take a share from the oldest slot.  If that is all of it, a new slot begins."""
+    slots = window.slots
+    window.total = max(0.0, window.total - share * slots[-1])
+    slots[-1] *= 1 - share
+    if share >= 1:
+        window.total = 0.0
+        for index in range(len(slots) - 1, 0, -1):
+            slots[index] = slots[index - 1]
+            window.total += slots[index]
+        slots[0] = 0.0
+
+
+def _add(window: Window, amount: float) -> None:
+    window.slots[0] += amount
+    window.total += amount
+
+
+def _pay_off(accounts: Accounts, budget: Budget, share: float) -> None:
+    if not budget.limit:
+        return
+    pace = STEADY_PACE
+    if accounts.in_time:
+        pace = CAREFUL_PACE + RESERVE_PACE * measure_reserve(budget) * (accounts.miss_debt / MOST_MISSES) ** 2
+    budget.debt = max(0.0, min(budget.debt, MOST_DEBT * budget.limit) - pace * share * budget.limit)
+    budget.unknown_share = max(0.0, budget.unknown_share - share)
+
+
+def spend(budget: Budget, amount: float) -> None:
+    """Charge an amount.  A negative one corrects an estimate."""
+    if budget.limit:
+        budget.debt = max(0.0, budget.debt + amount)
+        _add(budget.spent, amount)
+
+
+def estimate_traffic(payload_bytes: float) -> float:
+    """The bytes that a message with this payload causes in both directions."""
+    return PACKET_FACTOR * payload_bytes + MESSAGE_BYTES
+
+
+def count_request(accounts: Accounts, is_missed: bool) -> None:
+    """Count a request that has ended."""
+    if accounts.in_time:
+        _add(accounts.requests, 1.0)
+        _add(accounts.misses, 1.0 if is_missed else 0.0)
+        debt = accounts.miss_debt + is_missed - AIMED_MISSES * (1 - accounts.in_time)
+        accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
+
+
+def measure_reserve(budget: Budget) -> float:
+    """The share of a budget that could be spent at once."""
+    return max(0.0, USABLE_SHARE - STEADY_PACE * budget.unknown_share - budget.spent.total / budget.limit)
+
+
+def measure_debt(budget: Budget) -> float:
+    """From 0 for no price to 1 for the highest."""
+    if not budget.limit:
+        return 0.0
+    return min(max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0)
+
+
+def is_used_up(budget: Budget) -> bool:
+    """Whether spending must wait."""
+    return budget.limit > 0 and measure_reserve(budget) == 0
+
+
+def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
+    """The prices of a miss, a byte and a joule."""
+    return (
+        MISS_RANGE ** (accounts.miss_debt / MOST_MISSES) - 1 if accounts.in_time else 0.0,
+        BYTE_PRICE * (PRICE_RANGE ** measure_debt(accounts.traffic) - 1),
+        JOULE_PRICE * (PRICE_RANGE ** measure_debt(accounts.energy) - 1),
+    )
+
+
+def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
+    """The time in which one kind of control messages earns these bytes; 0 without a budget."""
+    limit = accounts.traffic.limit
+    return num_bytes * accounts.period_s / (CONTROL_SHARE * limit) if limit else 0.0
+
+
+def view_goals(accounts: Accounts) -> list[GoalView]:
+    """How the device stands with each goal that has a price."""
+    per_miss, per_byte, per_joule = map(float, compute_prices(accounts))
+    views = []
+    if accounts.in_time:
+        share = max(0.0, float(1 - accounts.misses.total / max(1, accounts.requests.total)))
+        state = _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
+        views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
+    if accounts.traffic.limit:
+        views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "requests stay on the device for now"))
+    if accounts.energy.limit:
+        views.append(_view_budget("energy_joules", accounts.energy, per_joule, "the device refuses requests for now"))
+    return views
+
+
+def _view_budget(name: GoalName, budget: Budget, price: float, if_used_up: str) -> GoalView:
+    spent = max(0.0, float(budget.spent.total))
+    state = _judge(spent > budget.limit, measure_debt(budget))
+    return GoalView(name, state, float(budget.limit), spent, price, if_used_up if is_used_up(budget) else "")
+
+
+def _judge(is_failing: bool, debt_share: float) -> GoalState:
+    """A goal is out of reach if the device fails it even at about the highest price."""
+    is_dear = debt_share >= HIGH_DEBT
+    if is_failing and is_dear:
+        return "out of reach"
+    return "at risk" if is_failing or is_dear else "met"

@@ -1,0 +1,97 @@
+"""The goals of a device's owner, and how the device stands with each."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, get_args
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positive
+
+GoalState = Literal["met", "at risk", "out of reach"]
+GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
+GoalName = Literal["in_time", "changed_answers", "traffic_bytes", "energy_joules"]
+GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
+MAX_NOTE_CHARS = 200
+
+
+class Goals(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What each device must achieve.  If goals conflict, `in_time` yields."""
+
+    in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None
+    """Share of the requests that get an answer within their deadline, such as 0.99."""
+    changed_answers: Fraction | None = None
+    """Share of the answers of each class that may differ from those of the untouched model. A variant, exit or codec is used only with
+    evidence that it keeps this limit; 1 allows all. Default: 0, but 1 for the models that come with drlctl."""
+    traffic_bytes: Positive | None = None
+    """Bytes that a device may exchange with its servers and its controller in a period, with heartbeats, reports and packet headers."""
+    energy_joules: Positive | None = None
+    """Modelled energy that a device may spend on requests in a period, above its idle power. Beyond it, the device refuses requests."""
+    period_s: Positive = 30 * 86_400.0
+    """The period of the budgets, and of the share in time. The default is 30 days."""
+
+    @property
+    def has_prices(self) -> bool:
+        """Whether a device turns any of them into a price."""
+        return bool(self.in_time or self.traffic_bytes or self.energy_joules)
+
+
+NO_GOALS = Goals()
+
+
+class GoalView(msgspec.Struct, frozen=True, array_like=True):
+    """How a device stands with one goal."""
+
+    name: GoalName
+    state: GoalState
+    limit: NotNegative
+    value: NotNegative
+    """In the last period.  For changed answers, it is the highest audited share of a choice in use."""
+    price: NotNegative = 0.0
+    """As in Observation."""
+    note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
+
+    def describe(self) -> str:
+        """The figures, and what the goal costs, in words."""
+        if self.name == "in_time":
+            text = f"{self.value:.2%} of at least {self.limit:.2%}; a miss counts {1 + self.price:.3g} times"
+        elif self.name == "changed_answers":
+            text = f"{self.value:.2%} of at most {self.limit:.2%}"
+        else:
+            unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("kJ", 1e3)
+            text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; 1 {unit} counts as {self.price * size:,.2f} misses"
+        return f"{text}; {self.note}" if self.note else text
+
+    @property
+    def severity(self) -> tuple[int, float]:
+        """A key by which the worst device comes last."""
+        return GOAL_STATES.index(self.state), self.price or self.value
+
+
+GoalViews = Annotated[tuple[GoalView, ...], msgspec.Meta(max_length=len(GOAL_NAMES))]
+
+
+class GoalSummary(msgspec.Struct, frozen=True):
+    """One goal of several devices."""
+
+    device: str
+    worst: GoalView
+    """That device's."""
+    num_devices: dict[GoalState, Count]
+
+    def describe(self) -> str:
+        """A sentence with the state of the worst device."""
+        num_more = self.num_devices.get(self.worst.state, 1) - 1
+        where = f"{self.device} and {num_more} more" if num_more else self.device
+        return f"goal {self.worst.name} is {self.worst.state} on {where}: {self.worst.describe()}"
+
+
+def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:
+    """A summary of each goal that any of the named devices has."""
+    summaries = []
+    for name in GOAL_NAMES:
+        found = [(device, view) for device, views in devices.items() for view in views if view.name == name]
+        if found:
+            counts = {state: sum(view.state == state for _, view in found) for state in GOAL_STATES}
+            summaries.append(GoalSummary(*max(found, key=lambda pair: pair[1].severity), counts))
+    return tuple(summaries)

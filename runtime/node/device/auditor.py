@@ -1,0 +1,239 @@
+"""The auditor of a device: it computes a random sample of the requests a second time, to see which answers lossy choices change.
+
+A lossy answer is computed again exactly.  An exact answer is computed again with a choice that lacks evidence.
+An audit is a request of the device itself, with the privacy limit of the original.  It waits until the machines are idle, and gives way
+to the next request.  It is urgent after a changed answer, or after many unchecked ones, and then queues like any other.
+
+Source: Dai et al., "Apparate", SOSP 2024, which watches early exits in this way.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import random
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.runtime.accounts import is_used_up, measure_debt
+from drlctl.runtime.artifacts.losses import Allowance, find_techniques, name_choice
+from drlctl.runtime.errors import InvalidInput, MalformedMessage
+from drlctl.runtime.inference.quality import KINDS, find_classes, kind_of, name_classes
+from drlctl.runtime.inference.tally import ALARM, Tally
+from drlctl.runtime.messages import Decision, local_id
+from drlctl.runtime.messages.goals import MAX_NOTE_CHARS, GoalView
+from drlctl.runtime.node.device.ledger import Ledger
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.identity import HostedModel
+from drlctl.runtime.protocol.queue.estimates import PayloadSizes
+from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.transport.codecs.payload import Payload, unpack
+
+SAMPLED_SHARE, SUSPICIOUS = 0.2, ALARM / 10
+"""The share of the answers that are sampled.  After a changed answer, all of that choice are, until the suspicion has fallen below this."""
+MAX_WAITING = 4
+URGENT_AFTER, BLIND_AFTER = 20, 200
+"""After so many lossy answers without an audit, the next one does not give way; and the goal is at risk."""
+PAUSE_ANSWERS = 1000
+"""A choice that has failed is tried again after so many answers."""
+LOW_DEBT = 0.25
+"""With more debt, audits stay on the device to save traffic, or only urgent ones run to save energy."""
+DEADLINE_S = 30.0
+EXACT = ""
+
+
+class _Sample(NamedTuple):
+    request: DeviceRequest
+    summary: np.ndarray
+    """Of the answer that its client got."""
+    served: str
+    wanted: str
+    """The choices of that answer and of the audit.  One of the two is EXACT."""
+
+
+class Auditor:
+    """Audits the answers to applications, if the owner limits changed answers.  `requests`: the unfinished ones."""
+
+    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], ledger: Ledger) -> None:
+        self._node = node
+        self._requests = requests
+        self._ledger = ledger
+        self._random = random.Random()
+        self._ids = itertools.count()
+        self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
+        self._seen_classes = defaultdict[str, set[int]](set)
+        self._paused_until = Counter[tuple[str, str]]()
+        self._num_answers = self._num_unchecked = 0
+        self._is_suspicious = False
+        self._running_id = -1
+
+    @property
+    def _limit(self) -> float:
+        return self._node.limits.allowance.watched_share
+
+    @property
+    def running(self) -> DeviceRequest | None:
+        """The unfinished audit."""
+        return self._requests.get(self._running_id)
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether an audit may delay requests."""
+        return self._is_suspicious or self._num_unchecked >= URGENT_AFTER
+
+    def _find_tally(self, hosted: HostedModel, choice: str) -> Tally:
+        return self._ledger.tallies.setdefault(hosted.version, {}).setdefault(choice, Tally())
+
+    def find_allowance(self, hosted: HostedModel) -> Allowance:
+        """The owner's allowance, with what the audits of this model have shown."""
+        allowance = self._node.limits.allowance
+        tallies = self._ledger.tallies.get(hosted.version)
+        if not (tallies and self._limit):
+            return allowance
+        classes = name_classes(hosted.manifest)
+        trusted = frozenset(choice for choice, tally in tallies.items() if classes and tally.proves(classes, self._limit))
+        failed = frozenset(choice for choice, tally in tallies.items() if tally.failed_class is not None)
+        return replace(allowance, trusted=trusted, withdrawn=failed - trusted)
+
+    def sample(self, request: DeviceRequest, outputs: Payload) -> None:
+        """A client has got this answer.  Keep the request for an audit, by chance."""
+        task = request.task
+        if not (self._limit and request.is_of_application and request.policy and request.input.frames and task.reused == "no"):
+            return
+        assert task.decision is not None, "it was computed"
+        served = _name(task.hosted, task.decision)
+        self._num_answers += 1
+        self._is_suspicious = False
+        if served != EXACT:
+            if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
+                return  # the owner accepts whatever it changes
+            self._num_unchecked += 1
+            tally = self._find_tally(task.hosted, served)
+            tally.was_served = True
+            self._is_suspicious = tally.overall.suspicion > SUSPICIOUS
+        if (
+            not ((served != EXACT and self.is_urgent) or self._random.random() < SAMPLED_SHARE)
+            or (summary := _summarise(task, outputs)) is None
+        ):
+            return
+        wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
+        if wanted != served:
+            self._waiting.append(_Sample(request, summary, served, wanted))
+
+    def _choose_unproven(self, request: DeviceRequest, summary: np.ndarray) -> str:
+        """A choice that lacks evidence for this exact answer, or else EXACT.  None can be proven before all classes have occurred."""
+        assert request.policy is not None
+        hosted = request.task.hosted
+        classes = find_classes(hosted.manifest, summary)
+        seen = self._seen_classes[hosted.version]
+        seen.update(classes)
+        if not 0 < len(name_classes(hosted.manifest)) <= len(seen):
+            return EXACT
+        barred = {_name(hosted, one) for one in request.policy.decisions if not hosted.allowance.allows(hosted.manifest, one)}
+        due = [choice for choice in barred if self._paused_until[hosted.version, choice] <= self._num_answers]
+        return self._random.choice([one for one in due if not self._find_tally(hosted, one).proves(classes, self._limit)] or [EXACT])
+
+    def take_next(self, sizes: PayloadSizes, at_s: float) -> DeviceRequest | None:
+        """The audit that should begin now.  Its Submit has the decision, and its task is in the pipeline."""
+        if not self._waiting or self.running is not None or self._node.is_stopping:
+            return None
+        energy = self._ledger.balance.energy
+        is_urgent = self.is_urgent and self._waiting[-1].wanted == EXACT
+        if is_used_up(energy) or (not is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
+            return None
+        self._sample = self._waiting.pop()
+        original = self._sample.request
+        assert original.policy is not None
+        hosted = original.task.hosted
+        decisions = [one for one in original.policy.decisions if _name(hosted, one) == self._sample.wanted]
+        times_s = {one: self._expect_s(original, one, sizes, at_s) for one in decisions}
+        if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
+            return None
+        self._running_id = local_id(self._node.clients.find(b"auditor", 0).number, next(self._ids))
+        task = Task(
+            request_id=self._running_id,
+            hosted=hosted,
+            sender=b"",
+            arrived_at_s=at_s,
+            expires_at_s=at_s + DEADLINE_S,
+            payload=original.input,
+            tenant=original.task.tenant,
+            fresh=True,
+            wants_objects=original.task.wants_objects,
+        )
+        self._node.pipeline.accept(task)
+        submit = replace(original.submit, decision=min(decisions, key=times_s.__getitem__))
+        return DeviceRequest(task=task, submit=submit, file_bytes=original.file_bytes)
+
+    def _expect_s(self, original: DeviceRequest, decision: Decision, sizes: PayloadSizes, at_s: float) -> float:
+        """The duration of an audit with this decision; infinite if it may not use the servers."""
+        scheduler = self._node.scheduler
+        hosted = original.task.hosted
+        own_s = scheduler.pace.usual * scheduler.expected_s(hosted, decision)
+        if decision.cuts[0] >= hosted.manifest.end(decision):
+            return own_s
+        up = self._node.peers.up
+        servers = self._node.telemetry(at_s)[1:]
+        num_needed = 1 + (decision.cuts[1] < hosted.manifest.end(decision))
+        is_private = hosted.manifest.similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
+        if up is None or len(servers) < num_needed or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
+            return math.inf
+        sending_s = sizes.expected_bytes(hosted, decision, decision.cuts[0], original.file_bytes) / up.estimate.rate_bytes_per_s
+        is_in_the_way = sending_s > original.submit.deadline_s / 4 or any(server.num_waiting for server in servers)
+        if is_in_the_way and not self.is_urgent:
+            return math.inf
+        return own_s + sending_s + scheduler.time_above_s(hosted, decision, up)
+
+    def compare(self, task: Task, outputs: Payload) -> None:
+        """The audit has this answer."""
+        sample = self._sample
+        if (summary := _summarise(task, outputs)) is None or not self._limit:
+            return
+        self._node.counters["audits"] += 1
+        lossy, exact = summary, sample.summary
+        if sample.wanted == EXACT:
+            lossy, exact = exact, lossy
+            self._num_unchecked = 0
+        manifest = task.hosted.manifest
+        kind = kind_of(manifest)
+        choice = sample.served or sample.wanted
+        classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
+        if classes and self._find_tally(task.hosted, choice).add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
+            self._paused_until[task.hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
+            self._ledger.has_news = True
+
+    def view_goal(self) -> list[GoalView]:
+        """How the device stands with the limit; empty if there is none to watch."""
+        if not self._limit:
+            return []
+        shares = [0.0]
+        notes = [f"{self._num_unchecked} lossy answers could not be audited"] if self._num_unchecked >= BLIND_AFTER else []
+        for hosted in self._node.models.in_use.values():
+            allowance = self.find_allowance(hosted)
+            for choice, tally in self._ledger.tallies.get(hosted.version, {}).items():
+                if tally.was_served and tally.failed_class is not None and choice in allowance.withdrawn:
+                    answers = name_classes(hosted.manifest).get(tally.failed_class, "all classes")
+                    notes.append(f"{choice} of {hosted.manifest.model} is withdrawn, because it changed too many answers of {answers}")
+                elif tally.was_served:
+                    shares.append(tally.overall.num_changed / max(1, tally.overall.num_audited))
+        note = "; ".join(notes) or f"{self._node.counters['audits']} audits since the start"
+        return [GoalView("changed_answers", "at risk" if notes else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]
+
+
+def _name(hosted: HostedModel, decision: Decision) -> str:
+    return name_choice(find_techniques(hosted.manifest, decision))
+
+
+def _summarise(task: Task, outputs: Payload) -> np.ndarray | None:
+    """The part of an answer that is compared; None if it is not of the model's kind."""
+    manifest = task.hosted.manifest
+    kind = KINDS[manifest.answer] if task.wants_objects else kind_of(manifest)
+    try:
+        return kind.summarise(unpack(outputs).tensors)
+    except (InvalidInput, MalformedMessage):
+        return None

@@ -1,0 +1,74 @@
+"""The ledger of a device: its accounts and the results of its audits, which outlast releases and restarts."""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from drlctl.runtime import accounts
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.inference.tally import Tally
+from drlctl.runtime.messages.goals import Goals
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Ledger:
+    """Plain data that the state machine changes, and its process saves."""
+
+    balance: accounts.Accounts = field(default_factory=accounts.Accounts)
+    tallies: dict[str, dict[str, Tally]] = field(default_factory=dict)
+    """By version of a model, and by lossy choice."""
+    saved_at_s: float = 0.0
+    """By the wall clock."""
+
+    def __post_init__(self) -> None:
+        self.has_news = False
+        """Whether it should be saved soon."""
+        self._at_s: float | None = None
+        self._goals: Goals | None = None
+        self._charged_bytes = 0.0
+
+    def advance(self, goals: Goals, at_s: float) -> None:
+        """Bring the accounts to this time."""
+        if goals is not self._goals:
+            self._goals = goals
+            self.has_news = True
+            accounts.set_goals(self.balance, goals)
+        if self._at_s is not None and goals.has_prices:
+            accounts.advance(self.balance, max(0.0, at_s - self._at_s))
+        self._at_s = at_s
+
+    def charge_traffic(self, num_bytes: float) -> None:
+        """Charge bytes at once, by an estimate."""
+        self._charged_bytes += num_bytes
+        accounts.spend(self.balance.traffic, num_bytes)
+
+    def correct_traffic(self, total_bytes: int) -> None:
+        """Replace the estimates by what the sockets have counted since the process began."""
+        self.charge_traffic(total_bytes - self._charged_bytes)
+
+
+def load_ledger(path: Path) -> Ledger:
+    """The ledger of the last run, with the time since then; a new one if the file is missing or damaged."""
+    if not path.exists():
+        return Ledger()
+    try:
+        ledger = read_json(path, Ledger, "a ledger")
+        accounts.advance(ledger.balance, max(0.0, time.time() - ledger.saved_at_s))
+    except (InvalidInput, ArithmeticError, IndexError) as exc:
+        log.warning("the accounts of the goals begin anew: %s", exc)
+        return Ledger()
+    return ledger
+
+
+def save_ledger(path: Path, data: dict[str, object]) -> None:
+    """Write the fields of a ledger.  A device that cannot write goes on serving."""
+    try:
+        write_json(path, data | {"saved_at_s": time.time()})
+    except OSError as exc:
+        log.warning("the accounts of the goals are not kept for the next start: %s", exc)

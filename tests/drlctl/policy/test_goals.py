@@ -1,0 +1,138 @@
+"""Tests of a device with goals and a real policy: audits, budgets, and the traffic of its heartbeats."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.policy.device_policy import RunningPolicy
+from drlctl.policy.generalist import generalist_for
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.inference.tally import Tally
+from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
+from drlctl.runtime.messages.goals import GoalView
+from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.protocol.events import CancelRun, Instruction
+from drlctl.runtime.protocol.policy import RequestLimits
+from tests.drlctl.policy.test_allowance import EVIDENCE, OWN, scenario_of
+from tests.runtime.node.device.test_idle import run
+from tests.runtime.protocol_helpers import computed, decision, make_device, runs, sent, submit
+
+AUDITED = ("goals.changed_answers=0.05", "workload.max_similarity=0")
+
+
+class Camera:
+    """Its pictures show the three classes in turn.  `bound`: the build's evidence for int8."""
+
+    def __init__(self, *settings: str, bound: float = 0.01) -> None:
+        manifest = replace(OWN, lossy_choices={"int8": replace(EVIDENCE, bound=bound)})
+        scenario = scenario_of(list(settings))
+        limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
+        without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
+        policy = RunningPolicy(ModelPolicy(generalist_for(manifest_profile(manifest), without_privacy).as_rule()))
+        self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True)
+        self.device._auditor._random.seed(0)
+        self.messages = Counter[type]()
+        self.ids = itertools.count()
+        self.now_s = 1.0
+
+    def ask(self, number: int, int8: Callable[[int], int] = int, gap_s: float = 0.1) -> list[Outcome]:
+        outcomes = []
+        for request_id in itertools.islice(self.ids, number):
+            out = self.device.handle(submit(request_id, self.now_s))
+            while out:
+                outcomes += sent(out, "down")
+                self.messages.update(map(type, sent(out, "up")))
+                out = self.compute(out, request_id % 3, int8)
+            self.messages.update(map(type, run(self.device, self.now_s, self.now_s + gap_s)))
+            self.now_s += gap_s
+        assert not self.device.node.counters["faults"]
+        return outcomes
+
+    def compute(self, out: list[Instruction], shown: int = 0, int8: Callable[[int], int] = int) -> list[Instruction]:
+        for job in runs(out):
+            answer, took_s = (int8(shown), 0.004) if job.variant == "int8" else (shown, 0.031)
+            self.now_s += took_s
+            return self.device.handle(computed(job.request_id, self.now_s - took_s, self.now_s, [np.eye(3, dtype=np.float32)[[answer]]]))
+        return []
+
+    @property
+    def goal(self) -> GoalView:
+        return self.device.status(0, self.now_s).goals[0]
+
+
+def variants(outcomes: list[Outcome]) -> set[str]:
+    return {outcome.decision.variant for outcome in outcomes}
+
+
+def test_a_variant_that_begins_to_lose_a_class_is_withdrawn_and_the_audits_keep_the_privacy_limit() -> None:
+    camera = Camera(*AUDITED)
+    assert variants(camera.ask(100)) == {"int8"}
+    assert camera.goal.state == "met"
+    assert 10 < camera.device.node.counters["audits"] < 40
+    outcomes = camera.ask(200, lambda shown: min(shown, 1))
+    assert len(outcomes) == 200
+    assert variants(outcomes[100:]) == {"fp32"}
+    assert {outcome.decided_by for outcome in outcomes} == {"policy"}
+    assert (camera.goal.state, camera.goal.note) == ("at risk", "int8 of tiny is withdrawn, because it changed too many answers of c")
+    assert not camera.messages[Work]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("int8", "expected"), [(int, "int8"), (lambda shown: min(shown, 1), "fp32")])
+def test_a_variant_without_evidence_is_used_only_when_audits_have_proven_each_class(int8: Callable[[int], int], expected: str) -> None:
+    camera = Camera(*AUDITED, bound=1.0)
+    outcomes = camera.ask(1800, int8)
+    assert (variants(outcomes[:900]), variants(outcomes[-50:])) == ({"fp32"}, {expected})
+    assert camera.goal.state == "met"
+
+
+def test_an_audit_gives_way_to_a_request() -> None:
+    camera = Camera(*AUDITED)
+    camera.device._auditor._random.random = lambda: 0.0
+    assert runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
+    assert CancelRun in map(type, camera.device.handle(submit(99, camera.now_s)))
+    assert list(camera.device.requests) == [99]
+
+
+@pytest.mark.slow
+def test_a_choice_at_the_limit_is_rarely_trusted_and_a_good_one_rarely_withdrawn() -> None:
+    rng, num_trusted, num_failed = np.random.default_rng(0), 0, 0
+    for _ in range(200):
+        poor, good = Tally(), Tally()
+        num_trusted += any(not poor.add([0], changed, 0.05) and poor.proves([0], 0.05) for changed in (rng.random(500) < 0.05).tolist())
+        num_failed += any(good.add([0], changed, 0.05) for changed in (rng.random(500) < 0.02).tolist())
+    assert num_trusted <= 16
+    assert num_failed <= 1
+
+
+def test_a_device_without_energy_refuses_requests_until_it_has_some_again() -> None:
+    camera = Camera("workload.max_similarity=0", "goals.energy_joules=10", "goals.period_s=100")
+    last = camera.ask(30, gap_s=0.001)[-1]
+    assert (last.status, last.message) == ("overload", "the device has used up goals.energy_joules for now")
+    assert camera.ask(2, gap_s=5)[-1].status == "ok"
+
+
+def test_without_traffic_nothing_is_offloaded_whoever_decides() -> None:
+    camera = Camera("goals.traffic_bytes=1e9")
+    run(camera.device, 0.9, 1.0)
+    camera.device.ledger.charge_traffic(1e8)
+    (refused,) = sent(camera.device.handle(submit(99, camera.now_s, decision((0, 3)))), "down")
+    assert "goals.traffic_bytes" in refused.message
+    assert {outcome.decision.cuts for outcome in camera.ask(5)} == {(3, 3)}
+
+
+@pytest.mark.parametrize(("setting", "gap_s", "most"), [("goals.in_time=0.9", 10.0, 50), ("goals.traffic_bytes=2e9", 1.0, 13)])
+def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str, gap_s: float, most: int) -> None:
+    """In ten minutes, a busy device without a budget sends 6,000 pings and 600 reports."""
+    camera = Camera("workload.max_similarity=0", setting)
+    camera.ask(5, gap_s=gap_s)
+    camera.messages.clear()
+    camera.ask(round(600 / gap_s), gap_s=gap_s)
+    assert 10 <= camera.messages[Ping] <= most
+    assert 10 <= camera.messages[DeviceReport] <= most

@@ -1,0 +1,101 @@
+"""Tests of exits that are fitted to a network's own answers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import onnxruntime as ort
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.early_exit import run_segment
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.building.builder import add_ordered_exits
+from drlctl.runtime.models.graph.partition import stage
+from drlctl.runtime.models.learn.exits import add_exits
+from drlctl.runtime.models.learn.export import Untraceable, export_graph
+from drlctl.runtime.models.networks.pixels import PixelInput
+from drlctl.runtime.models.spec.zoo import ZOO
+from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_WEIGHTS, add_with_pictures, draw
+from tests.runtime.models.graphs import run
+from tests.runtime.models.onnx_files import write
+from tests.runtime.models.small_networks import SIDE, stripes
+
+pytestmark = pytest.mark.slow
+
+
+class Patches(nn.Module):
+    """A small vision transformer, whose forward pass checks the size of the picture, as those of other packages do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed = nn.Conv2d(1, 16, 4, 4)
+        layer = nn.TransformerEncoderLayer(16, 2, 32, dropout=0.0, batch_first=True)
+        self.encode = nn.TransformerEncoder(layer, 3, enable_nested_tensor=False)
+        self.classify = nn.Linear(16, 3)
+
+    def forward(self, image: torch.Tensor) -> torch.Tensor:
+        """float32 [N, 1, H, W] -> logits [N, 3]"""
+        if image.shape[2] != SIDE:
+            raise ValueError(f"expected pictures with {SIDE} rows, got {image.shape[2]}")
+        logits: torch.Tensor = self.classify(self.encode(self.embed(image).flatten(2).transpose(1, 2)).mean(1))
+        return logits
+
+
+def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
+    torch.manual_seed(0)
+    network, train, test = PixelInput(Patches()).eval(), stripes(120, 1), stripes(60, 2)
+    example = torch.from_numpy(train.images[0])
+    with pytest.raises(Untraceable):
+        add_exits(network, example, count=2)
+    with torch.no_grad():
+        (last,) = (module.classify for module in network.modules() if isinstance(module, Patches))
+        last.bias -= network(torch.from_numpy(train.images[:, 0])).mean(0)
+        expected = network(torch.from_numpy(test.images[:, 0])).numpy()
+    assert np.bincount(expected.argmax(1)).max() < 40
+    plain = stage(export_graph(network, example), examples=train.inputs(0))
+    graph = add_ordered_exits(replace(ZOO["digits-cnn"], num_exits=2), plain, train)
+    *early, last = (
+        np.concatenate([run(graph.extract(0, end, exit), [image])[0] for image in test.images]) for exit, end in enumerate(graph.exit_ends)
+    )
+    np.testing.assert_allclose(last, expected, rtol=0, atol=1e-5)
+    assert [(each.argmax(1) == expected.argmax(1)).mean() > 0.75 for each in early] == [True, True]
+    with pytest.raises(InvalidConfig, match="has places for 1"):
+        add_ordered_exits(replace(ZOO["digits-cnn"], num_exits=30), plain, train)
+
+
+def add_lamps(folder: Path, tail: str, size: int, pictures: list[np.ndarray], **weights: object) -> Engine:
+    file = write(folder, f"(float[N,3,16,16] x) => (float[N,{size}] y) {{ {TRUNK} {tail} }}", **TRUNK_WEIGHTS, **weights)
+    return add_with_pictures(file, pictures, classes=("red", "blue"), answer="class")
+
+
+@pytest.mark.usefixtures("_small_layers_gain_time")
+@pytest.mark.parametrize(("last", "size"), [("Identity", 2), ("Softmax", 2), ("Sigmoid", 1), ("Identity", 1)])
+def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, last: str, size: int) -> None:
+    tail = f"pooled = GlobalAveragePool(maps)  flat = Flatten(pooled)  z = MatMul(flat, head)  y = {last}(z)"
+    head = np.float32([[40, -40], [-40, 40], [0, 0]])[:, -size:]
+    engine = add_lamps(tmp_path, tail, size, [draw(seed, (RED, BLUE)[seed % 2]) for seed in range(450)], head=head)
+    manifest = engine.manifest
+    assert len(manifest.exit_ends) == 2, manifest.notes
+    assert set(manifest.variants) == {"fp32", "int8"}, manifest.notes
+    evidence = manifest.lossy_choices["exits 0-1"]
+    assert evidence.num_changed == 0
+    assert 280 < evidence.num_examples <= 300, "the other 150 have fitted and calibrated the exit"
+    batch = np.float32([draw(1000, RED), draw(1001, BLUE)]).transpose(0, 3, 1, 2) / 255
+    (expected,) = ort.InferenceSession(tmp_path / "net.onnx").run(None, {"x": batch})
+    whole = run_segment(engine, "fp32", 0, manifest.num_stages, 1, [0], [batch])
+    np.testing.assert_allclose(whole.tensors[0], expected, atol=1e-5)
+    (early,) = engine.run("fp32", 0, manifest.exit_ends[0], 0, [batch])
+    np.testing.assert_allclose(manifest.reading.probabilities(early, "class"), np.eye(2), atol=0.05)
+
+
+def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: Path) -> None:
+    """The class is the brighter half of the picture, which pooling hides."""
+    head = np.eye(2, dtype=np.float32)[np.arange(768) // 128 % 2]
+    manifest = add_lamps(tmp_path, "flat = Flatten(maps)  y = MatMul(flat, head)", 2, list(map(draw, range(450))), head=head).manifest
+    assert len(manifest.exit_ends) == 1
+    assert any(note.startswith("no early exits, because only") for note in manifest.notes), manifest.notes

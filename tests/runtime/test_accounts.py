@@ -1,0 +1,72 @@
+"""Tests of the accounts that turn goals into prices."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drlctl.runtime import accounts
+from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
+
+
+def open_accounts(**goals: float) -> accounts.Accounts:
+    return accounts.set_goals(accounts.Accounts(), Goals(period_s=1000, **goals))
+
+
+@given(st.lists(st.tuples(st.floats(0, 700), st.integers(1, 120)), min_size=1, max_size=30))
+def test_no_period_exceeds_the_budget_wherever_it_begins(bursts: list[tuple[float, int]]) -> None:
+    balance, now_s, spent_at_s = open_accounts(traffic_bytes=100), 0.0, []
+    for pause_s, number in bursts:
+        now_s += pause_s
+        accounts.advance(balance, pause_s)
+        for _ in range(number):
+            if not accounts.is_used_up(balance.traffic):
+                accounts.spend(balance.traffic, 1)
+                spent_at_s.append(now_s)
+    assert spent_at_s
+    assert (np.searchsorted(spent_at_s, np.add(spent_at_s, 1000), "right") - np.arange(len(spent_at_s))).max() <= 100
+
+
+def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None:
+    """A byte is worth 0 to 1e-5 misses, and the steady pace pays for the best 45 % of the requests."""
+    balance, prices = open_accounts(traffic_bytes=5000), []
+    for worth in np.random.default_rng(0).uniform(0, 1e-5, 8000):
+        accounts.advance(balance, 0.1)
+        prices.append(accounts.compute_prices(balance)[1])
+        accounts.spend(balance.traffic, float(worth > prices[-1]))
+    assert np.mean(prices[2000:]) == pytest.approx(0.55e-5, rel=0.05)
+
+
+def test_a_goal_is_at_risk_then_out_of_reach_and_met_again() -> None:
+    balance, states = open_accounts(in_time=0.9), []
+    for number, is_missed in ((1000, False), (20, True), (100, True), (1000, False)):
+        for _ in range(number):
+            accounts.count_request(balance, is_missed)
+        (view,) = accounts.view_goals(balance)
+        states.append((view.state, round(view.price)))
+    assert states == [("met", 0), ("at risk", 78), ("out of reach", 99), ("met", 0)]
+
+
+def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
+    ledger = Ledger()
+    ledger.advance(Goals(traffic_bytes=1e9), 5.0)
+    ledger.charge_traffic(9e7)
+    ledger.correct_traffic(50_000_000)
+    save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(ledger))
+    again = load_ledger(tmp_path / "ledger.json")
+    again.advance(Goals(traffic_bytes=5e8), 0.0)
+    again.correct_traffic(1000)
+    assert accounts.view_goals(again.balance)[0].value == 50_001_000
+    assert accounts.is_used_up(again.balance.traffic)
+
+
+@pytest.mark.parametrize("text", ["", "{", '{"balance": {"period_s": 0}}', '{"balance": {"misses": {"slots": []}}}'])
+def test_a_damaged_ledger_begins_anew(tmp_path: Path, text: str) -> None:
+    (tmp_path / "ledger.json").write_text(text)
+    assert load_ledger(tmp_path / "ledger.json") == Ledger()
