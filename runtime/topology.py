@@ -213,7 +213,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Silence after which another node counts as lost. It must be longer than `telemetry_period_s`.
     Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
     idle_after_s: Positive = 20.0
-    """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute."""
+    """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute.
+    With fewer than eight requests in such a time, it sends less than one of each for a request."""
     hedge: bool = True
     """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts.
     With it, the device also tries refused requests elsewhere, and lets requests wait for the end of an outage."""

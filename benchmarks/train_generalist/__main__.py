@@ -23,7 +23,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
 
-from benchmarks.train_generalist.mixed_env import MixedEnv
+from benchmarks.train_generalist.mixed_env import GROUP_SIZE, MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
@@ -32,7 +32,6 @@ from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.model import CostModel
@@ -48,12 +47,14 @@ from drlctl.runtime.profiling.profile import Profile, load_profile
 
 log = logging.getLogger(__name__)
 
-SETTINGS = PPOConfig(network=NetworkConfig(value_size=128), batch_size=1024, n_epochs=1, entropy_coefficient=0.02)
-NUM_AT_ONCE = 48
+SETTINGS = PPOConfig(
+    network=NetworkConfig(value_size=128), batch_size=1024, n_epochs=1, n_steps=32, gae_lambda=0.9, kappa=16.0, entropy_coefficient=0.01
+)
+NUM_AT_ONCE = 32
 """Worlds that are simulated together."""
 NUM_ENVS = 64
 """Environments of each world."""
-NUM_EPISODES = 32
+NUM_EPISODES = 24
 """Episodes of each world in which the queue price and the weights are evaluated."""
 FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
@@ -107,8 +108,20 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
     env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
     env.encoder = Encoder(untuned(env.cost_model))
-    scale = USUAL_COST / (rule_cost + LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
-    return TransformReward(RequestEnv(ShapedRewards(env), env.cost_model), lambda rewards: (rule_cost + rewards) * scale)
+    scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
+    return TransformReward(ShapedRewards(env), lambda rewards: (rule_cost + rewards) * scale)
+
+
+class PairedPPO(PPO):
+    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add no noise.
+
+    Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
+    """
+
+    def train(self) -> None:
+        groups = self.rollout_buffer.advantages.reshape(-1, GROUP_SIZE)
+        groups -= groups.mean(axis=1, keepdims=True)
+        super().train()
 
 
 class KeepBest(BaseCallback):
@@ -156,7 +169,7 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
     torch.set_num_threads(1)
     drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed)), num_worlds)
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
-    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed)
+    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed, PairedPPO)
     fit_inputs(agent)
     scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
@@ -167,8 +180,8 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=26_000_000, help="number of decisions")
-    parser.add_argument("--worlds", type=int, default=600, help="number of worlds to learn in")
+    parser.add_argument("--steps", type=int, default=16_000_000, help="number of decisions")
+    parser.add_argument("--worlds", type=int, default=500, help="number of worlds to learn in")
     parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")

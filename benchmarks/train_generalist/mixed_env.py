@@ -14,6 +14,9 @@ from numpy.typing import NDArray
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.offload import FeatureDict
 
+GROUP_SIZE = 8
+"""Adjacent environments that play the same episode."""
+
 
 class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
     """Steps several parts together, and replaces each by a new one when its episodes end.  Missing candidates are masked."""
@@ -21,7 +24,7 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
 
     def __init__(self, source: Iterator[OffloadWrapper], num_parts: int, num_candidates: int) -> None:
-        """`source`: endless RequestEnvs of equal size, with at most `num_candidates` decisions and without a training job."""
+        """`source`: endless environments of equal size, with at most `num_candidates` decisions and without a training job."""
         self._source = source
         self._num_candidates = num_candidates
         self.envs = envs = [next(source) for _ in range(num_parts)]
@@ -37,8 +40,11 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start new episodes everywhere."""
         super().reset(seed=seed)
-        seeds = [None if seed is None else seed + number for number in range(len(self.envs))]
-        return self._join([env.reset(seed=one)[0] for env, one in zip(self.envs, seeds, strict=True)]), {}
+        return self._join(list(map(self._start, self.envs))), {}
+
+    def _start(self, env: OffloadWrapper) -> FeatureDict:
+        seeds = self.np_random.integers(2**31) + np.arange(env.num_envs) // GROUP_SIZE
+        return env.reset(seed=seeds.tolist())[0]
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment."""
@@ -49,7 +55,7 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
 
     def _replace(self, index: int) -> FeatureDict:
         self.envs[index] = next(self._source)
-        return self.envs[index].reset(seed=int(self.np_random.integers(2**32)))[0]
+        return self._start(self.envs[index])
 
     def _join(self, parts: Sequence[FeatureDict]) -> FeatureDict:
         size = parts[0]["candidates"].shape[2]

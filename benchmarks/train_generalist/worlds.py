@@ -30,7 +30,7 @@ from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 
 NUM_CANDIDATES = 16
 """Largest number of decisions in a world.  Fewer than usual make training faster, and the scorer works for any number."""
-BATCHING_SHARE = 0.02
+BATCHING_SHARE = 0.01
 """Few worlds have an edge that batches, because they need the slow event-driven simulator."""
 
 
@@ -75,9 +75,9 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
     cellular = CellularRate(
         median_bytes_per_s=rate,
         sigma=max(0.0, rng.uniform(-0.3, 1.6)),
-        memory_s=deadline_s * between(0.5, 80),
+        memory_s=deadline_s * between(2, 300),
         fade_every_s=deadline_s * between(20, 600),
-        fade_s=deadline_s * between(0.5, 20),
+        fade_s=deadline_s * between(0.5, 40),
         fade_factor=min(1.0, between(1e-4, 20)),
     )
     trip_s = min(deadline_s, 8 * device_s)
@@ -91,7 +91,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
         wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
-    calm = between(0.15, 5) / max(device_s, deadline_s / 8)
+    calm = (between(0.15, 1) if rng.random() < 0.3 else between(1, 6)) / max(device_s, deadline_s / 8)
     burst = calm * between(1, 3)
     others = (rng.random() < 0.6) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
     is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
@@ -116,10 +116,10 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
                 burst_s=deadline_s * between(1, 6),
             ),
             objective=Objective(
-                latency_per_s=(rng.random() < 0.9) * between(0.3, 3) / deadline_s,
-                miss=between(0.3, 3) if rng.random() < 0.5 else between(3, 300),
+                latency_per_s=(rng.random() < 0.85) * between(0.3, 3) / deadline_s,
+                miss=between(0.3, 3) if rng.random() < 0.6 else between(3, 300),
                 error=between(0.7, 30),
-                energy_per_joule=(between(0.002, 0.04) if rng.random() < 0.8 else between(0.04, 1)) / device_s,
+                energy_per_joule=(between(0.0005, 0.04) if rng.random() < 0.8 else between(0.04, 3)) / device_s,
                 uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
             ),
         ),

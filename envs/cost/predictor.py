@@ -72,6 +72,8 @@ and of a device that is slower than the usual one."""
 OVERLOAD, OVERLOAD_POWER = 2.0, 4
 """A device is overloaded if it gets this many times the requests that its fastest decision could answer.  The untuned price of that
 decision then falls with this power of the load.  These were the best of four pairs in 41 simulated worlds."""
+BEYOND_FASTEST = 3.0
+"""The untuned factor on the rest of the delay that a slower decision imposes on the device."""
 DELAY_SHARE, MISSES_PER_DEADLINE = 0.5, 2 / 15
 """A delay of another request costs this share of its latency's price, and so many misses if it is as long as the deadline.
 With the default weights and a deadline of 0.2 s, the two parts are equal."""
@@ -223,15 +225,19 @@ class Predictor:
             np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
             timeline.contended = exit_paths.contended
             timeline.goal_prices = exit_paths.goal_prices
-        if self._overloaded_gap_s and timeline.inputs["mean_gap_s"].min() < self._overloaded_gap_s:
+        if self._overloaded_gap_s:
             self._relieve(timeline)
         return timeline
 
     def _relieve(self, timeline: Timeline) -> None:
-        """Lower the delay that decisions impose on an overloaded device, because most later requests go elsewhere in any case."""
+        """Lower the delay that decisions impose on an overloaded device, because most later requests go elsewhere in any case.
+
+        But raise what they impose beyond the fastest one, because that takes the slower and better decisions from later requests.
+        """
         kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
         imposed_s = timeline["device_imposed"]
-        imposed_s -= (1 - kept) * np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
+        needed_s = np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
+        imposed_s[:] = kept * needed_s + BEYOND_FASTEST * (imposed_s - needed_s)
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""

@@ -45,6 +45,11 @@ groups:
         expr: changes(process_start_time_seconds{job="drlctl"}[15m]) > 3
         annotations:
           summary: "{{ $labels.instance }} started {{ $value }} times in 15 minutes"
+      - alert: GoalInDanger
+        expr: drlctl_goal_devices{state!="met"} > 0
+        for: 1m
+        annotations:
+          summary: "The goal {{ $labels.goal }} is {{ $labels.state }} on {{ $value }} devices; see drlctl status"
       - alert: DriftLasts
         expr: drlctl_drifting_devices > 0
         for: 15m

@@ -100,7 +100,8 @@ class Allowance(msgspec.Struct, frozen=True):
             return True
         choice = name_choice(used)
         found = (evidence or {}).get(choice)
-        return choice in self.trusted or (found is not None and found.bound <= (self.share or 0) and choice not in self.withdrawn)
+        has_failed_part = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
+        return choice in self.trusted or (found is not None and found.bound <= (self.share or 0) and not has_failed_part)
 
     def check(self, model: JudgedModel) -> None:
         """Raise InvalidConfig for a share that a task cannot keep."""

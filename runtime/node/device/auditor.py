@@ -40,7 +40,7 @@ MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 20, 200
 """After so many lossy answers without an audit, the next one does not give way; and the goal is at risk."""
 PAUSE_ANSWERS = 1000
-"""A choice that has failed is tried again after so many answers."""
+"""A choice that has failed is tried again after so many answers.  If it was in use, the goal is at risk until then."""
 LOW_DEBT = 0.25
 """With more debt, audits stay on the device to save traffic, or only urgent ones run to save energy."""
 DEADLINE_S = 30.0
@@ -68,7 +68,7 @@ class Auditor:
         self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
         self._seen_classes = defaultdict[str, set[int]](set)
         self._paused_until = Counter[tuple[str, str]]()
-        self._num_answers = self._num_unchecked = 0
+        self._num_answers = self._num_unchecked = self._alarmed_until = 0
         self._is_suspicious = False
         self._running_id = -1
 
@@ -206,6 +206,8 @@ class Auditor:
         if classes and self._find_tally(task.hosted, choice).add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
             self._paused_until[task.hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
             self._ledger.has_news = True
+            if sample.served != EXACT:
+                self._alarmed_until = self._num_answers + PAUSE_ANSWERS
 
     def view_goal(self) -> list[GoalView]:
         """How the device stands with the limit; empty if there is none to watch."""
@@ -213,6 +215,7 @@ class Auditor:
             return []
         shares = [0.0]
         notes = [f"{self._num_unchecked} lossy answers could not be audited"] if self._num_unchecked >= BLIND_AFTER else []
+        is_at_risk = bool(notes) or self._num_answers < self._alarmed_until
         for hosted in self._node.models.in_use.values():
             allowance = self.find_allowance(hosted)
             for choice, tally in self._ledger.tallies.get(hosted.version, {}).items():
@@ -222,7 +225,7 @@ class Auditor:
                 elif tally.was_served:
                     shares.append(tally.overall.num_changed / max(1, tally.overall.num_audited))
         note = "; ".join(notes) or f"{self._node.counters['audits']} audits since the start"
-        return [GoalView("changed_answers", "at risk" if notes else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]
+        return [GoalView("changed_answers", "at risk" if is_at_risk else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]
 
 
 def _name(hosted: HostedModel, decision: Decision) -> str:

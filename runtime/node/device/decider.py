@@ -45,7 +45,7 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Send
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, Feedback, Outbox, ended_of
+from drlctl.runtime.protocol.reports.feedback import PINGS_PER_REPORT, REPORT_PERIOD_S, ROLLOUT_PERIOD_S, Feedback, Outbox, ended_of
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """The reasons of a policy whose counters have other names."""
@@ -284,6 +284,7 @@ class Decider:
             state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view, self._route_states(at_s))
         ):
             self._reported = state
+            self._state_at_s = -math.inf
             self.report_at(at_s)
         while self._feedback is not None and self._feedback.is_due(at_s):
             out += self._report(self._feedback, at_s, rest_s)
@@ -297,7 +298,7 @@ class Decider:
         return [(route.edge, route.state) for route in self._routes(at_s)]
 
     def _report(self, feedback: Feedback, at_s: float, rest_s: float) -> list[Send]:
-        period_s = max(REPORT_PERIOD_S, rest_s)
+        period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * rest_s)
         if self._node.releases.rollout.candidate and rest_s < math.inf:
             period_s = ROLLOUT_PERIOD_S
         ended, origins = feedback.take(at_s, period_s)

@@ -54,7 +54,7 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import Fallback
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S
+from drlctl.runtime.protocol.reports.feedback import PINGS_PER_REPORT, REPORT_PERIOD_S
 from drlctl.runtime.protocol.reuse.streams import ExitAnswer, Streams
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost
 from drlctl.runtime.topology import Topology
@@ -536,8 +536,8 @@ class DeviceMachine:
         if rest_s <= self._period_s:
             rest_s = 0.0
         if rest_s < self._rest_s:
-            self.decider.report_at(at_s + (REPORT_PERIOD_S if self.is_idle else rest_s))
-            if self._edges is not None and not rest_s:
+            self.decider.report_at(at_s + (REPORT_PERIOD_S if self.is_idle else PINGS_PER_REPORT * rest_s))
+            if self._edges is not None and (self.is_idle or not rest_s):
                 self._edges.wake(at_s)
         self._rest_s = rest_s
         for peer in peers:

@@ -97,7 +97,7 @@ class EdgeChoice:
         return [*out, *self._reconsider(event.at_s), *self._update_routes(event.at_s), *self._release_former()]
 
     def wake(self, at_s: float) -> None:
-        """The device is no longer resting, so ask for offers at the next Tick."""
+        """Ask for offers at the next Tick."""
         self._ask_at_s = self._update_at_s = at_s
 
     def _on_edge(self, edge: Peer, event: Received | ConnectionChanged) -> list[Instruction]:
@@ -177,6 +177,8 @@ class EdgeChoice:
         for lost in self._peers.routes:
             for same in self._aliases(lost) if lost.connection.take_loss() else ():
                 same.answers = False
+                if lost.connection.heartbeat.rest_s:  # else it would be asked again only in a minute
+                    self.wake(at_s)
         edge = self._choose(current, at_s)
         if edge.name == current.name:
             return []

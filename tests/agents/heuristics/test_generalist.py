@@ -16,7 +16,6 @@ from benchmarks.train_generalist.worlds import World
 from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.envs.cost.catalogue import MAX_DECISIONS, build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.make import resolve, shipped_profile
@@ -41,14 +40,13 @@ def test_worlds_depend_only_on_their_seed() -> None:
 def test_a_mixed_environment_joins_its_parts() -> None:
     """Each part's observations and rewards are those of the part alone, missing candidates are masked, and ended parts go."""
 
-    def make(number: int) -> RequestEnv:
+    def make(number: int) -> OffloadVectorEnv:
         scenario, profile, _ = WORLDS[number]
-        env = OffloadVectorEnv(scenario, profile, 2, pool_size=2)
-        return RequestEnv(env, env.cost_model)
+        return OffloadVectorEnv(scenario, profile, 2, pool_size=2)
 
     mixed, alone = MixedEnv(map(make, itertools.cycle(range(3))), 2, MAX_DECISIONS), make(1)
     joined, _ = mixed.reset(seed=5)
-    separate, _ = alone.reset(seed=6)
+    separate, _ = alone.reset(seed=[np.random.default_rng(5).integers(2**31, size=2)[1]] * 2)
     for _ in range(3):
         num = separate["mask"].shape[1]
         np.testing.assert_array_equal(joined["candidates"][2:, :num], separate["candidates"])

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import generalist_for
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction
 from drlctl.runtime.protocol.policy import RequestLimits
-from tests.drlctl.policy.test_allowance import EVIDENCE, OWN, scenario_of
+from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.node.device.test_idle import run
 from tests.runtime.protocol_helpers import computed, decision, make_device, runs, sent, submit
 
@@ -90,6 +91,12 @@ def test_a_variant_without_evidence_is_used_only_when_audits_have_proven_each_cl
     outcomes = camera.ask(1800, int8)
     assert (variants(outcomes[:900]), variants(outcomes[-50:])) == ({"fp32"}, {expected})
     assert camera.goal.state == "met"
+
+
+def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
+    manifest = replace(OWN, lossy_choices={"int8, jpeg75": EVIDENCE, "jpeg75": EVIDENCE})
+    allowance = Allowance(0.05, withdrawn=frozenset(["int8"]))
+    assert [allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)] == [False, True]
 
 
 def test_an_audit_gives_way_to_a_request() -> None:
