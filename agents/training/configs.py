@@ -59,7 +59,8 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
-    reward_scale: Positive = 1.0
+    reward_scale: Positive = 0.1
+    """It keeps misses within the quadratic part of the Huber loss.  The linear part would ignore rare ones, as a median does."""
     shaping: bool = True
     learning_rate: Positive = 1e-3
     final_learning_rate_fraction: Fraction = 0.1

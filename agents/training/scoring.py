@@ -267,7 +267,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
 
 class ScoringQNetwork(QNetwork):
-    """Q(s, k) = value(s) + kappa * (net(s, candidate_k) - sqrt(prior_cost_k)) for allowed candidates."""
+    """Q(s, k) = value(s) + score(s, k) - the highest score.  Source: Wang et al., dueling networks, ICML 2016, equation 8."""
 
     def __init__(self, observation_space: spaces.Dict, action_space: spaces.Discrete, scoring: ScoringConfig, **kwargs: Any) -> None:
         super().__init__(observation_space, action_space, **kwargs)
@@ -281,7 +281,7 @@ class ScoringQNetwork(QNetwork):
         """Q-values [N, K]; MASKED_LOGIT for candidates that are not allowed."""
         features = cast(ObsTensors, self.extract_features(obs, self.features_extractor))
         scores: Tensor = self.scorer(features)
-        return torch.where(features["mask"] == 0, scores, scores + self.value(features))
+        return torch.where(features["mask"] == 0, scores, scores - scores.amax(dim=1, keepdim=True) + self.value(features))
 
 
 class CandidateScoringDQNPolicy(DQNPolicy):

@@ -26,15 +26,17 @@ from stable_baselines3.common.logger import Logger
 from benchmarks.train_generalist.mixed_env import GROUP_SIZE, MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
+from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
+from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards, VectorStep
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, STATE_FIELDS, USUAL_COST, Encoder, Features
 from drlctl.envs.features.view import AllFeatures
 from drlctl.envs.make import shipped_profile, shipped_profiles
@@ -48,13 +50,20 @@ from drlctl.runtime.profiling.profile import Profile, load_profile
 log = logging.getLogger(__name__)
 
 SETTINGS = PPOConfig(
-    network=NetworkConfig(value_size=128), batch_size=1024, n_epochs=1, n_steps=32, gae_lambda=0.9, kappa=16.0, entropy_coefficient=0.01
+    network=NetworkConfig(value_size=128),
+    batch_size=1024,
+    n_epochs=1,
+    n_steps=48,
+    gamma=0.99,
+    gae_lambda=0.95,
+    kappa=16.0,
+    entropy_coefficient=0.01,
 )
-NUM_AT_ONCE = 32
+NUM_AT_ONCE = 24
 """Worlds that are simulated together."""
 NUM_ENVS = 64
 """Environments of each world."""
-NUM_EPISODES = 24
+NUM_EPISODES = 16
 """Episodes of each world in which the queue price and the weights are evaluated."""
 FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
@@ -76,7 +85,10 @@ class Judged(NamedTuple):
 
 
 def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged]:
-    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed."""
+    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed.
+
+    Of the worlds in which greedy is as good as the queue price, only a third stay, because they teach little.
+    """
     for seed in itertools.count(first_seed):
         try:
             world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed))
@@ -86,7 +98,9 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged
             held_out = HeldOut(*world, NUM_EPISODES)
             held_out.encoder = Encoder(untuned(held_out.cost_model))
             rule_cost = float(held_out.costs_of(QueuePrice(held_out.encoder.cost_model)).mean())
-            if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s):
+            if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s) and (
+                seed % 3 == 0 or abs(held_out.costs_of(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
+            ):
                 yield Judged(world, held_out, rule_cost)
 
 
@@ -103,13 +117,30 @@ class WithRuleCost(AllFeatures):
         return features.as_dict()
 
 
+class FleetRewards(ShapedRewards):
+    """In a fleet, a decision also pays most of its queue price, because its device's next requests are beyond the agent's horizon."""
+
+    def __init__(self, env: OffloadVectorEnv) -> None:
+        super().__init__(env)
+        self._predictor = Predictor(env.encoder.cost_model, np.float32)
+        self._share = 0.8 * (1 - 1 / env.scenario.topology.num_devices)
+
+    def step(self, actions: np.ndarray) -> VectorStep:
+        price = 0.0
+        if self._share:
+            own, with_queues = self._predictor.with_prices(self._predictor.run(self.env.raw))
+            price = self._share * (with_queues - own)[actions, np.arange(self.num_envs)]
+        features, rewards, *rest = super().step(actions)
+        return features, rewards - np.minimum(price, self._predictor.price_of_miss), *rest
+
+
 def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
     env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
     env.encoder = Encoder(untuned(env.cost_model))
     scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
-    return TransformReward(ShapedRewards(env), lambda rewards: (rule_cost + rewards) * scale)
+    return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)
 
 
 class PairedPPO(PPO):
@@ -180,8 +211,8 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=16_000_000, help="number of decisions")
-    parser.add_argument("--worlds", type=int, default=500, help="number of worlds to learn in")
+    parser.add_argument("--steps", type=int, default=11_000_000, help="number of decisions")
+    parser.add_argument("--worlds", type=int, default=300, help="number of worlds to learn in")
     parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")

@@ -69,16 +69,16 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
     edge_s = device_s / between(1.5, 20)
     deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
-    rate = input_bytes / (device_s * between(0.01, 3))
+    rate = input_bytes / (device_s * between(0.02, 4))
     fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
     period_s = deadline_s * between(0.05, 4)
     cellular = CellularRate(
         median_bytes_per_s=rate,
         sigma=max(0.0, rng.uniform(-0.3, 1.6)),
         memory_s=deadline_s * between(2, 300),
-        fade_every_s=deadline_s * between(20, 600),
+        fade_every_s=deadline_s * between(30, 1000),
         fade_s=deadline_s * between(0.5, 40),
-        fade_factor=min(1.0, between(1e-4, 20)),
+        fade_factor=min(1.0, between(1e-4, 200)),
     )
     trip_s = min(deadline_s, 8 * device_s)
     topology = Topology(

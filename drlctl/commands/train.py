@@ -83,7 +83,7 @@ def command(
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors
     from drlctl.envs.simulation.supported import training_notice
-    from drlctl.policy.generalist import general_cost_model
+    from drlctl.policy.generalist import generalist_for
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
     from drlctl.workflows.site_tau import train_tau
@@ -98,7 +98,7 @@ def command(
     else:
         note(*found.notices)
         chosen, fitting = keep_world(found.pair, folder)
-        decisions = general_cost_model(found.reference, chosen).decisions
+        decisions = tuple(found.keep_allowed(generalist_for(found.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*training_notice(chosen))
     training = Training(

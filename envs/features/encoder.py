@@ -94,11 +94,14 @@ CANDIDATE_FIELDS = (
     Field("edge_s", "compute on the edge", "T", 0, BOUND),
     Field("cloud_s", "compute in the cloud", "T", 0, BOUND),
     Field("error", "expected error", "1", 0, 1),
+    Field("device_load", "compute on the device, if all requests were decided so", "the recent time between requests", 0, BOUND),
+    Field("uplink_load", "the same for sending on the uplink", "the recent time between requests", 0, BOUND),
 )
 PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 """Index of the queue price above the best candidate's (agents/heuristics/queue_price.py).  Minus this feature is the untrained logit."""
 
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
+_LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
 
 SCHEMA = "3"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
@@ -180,10 +183,10 @@ def _state_matrix(cost_model: CostModel) -> Float32Array:
 
 
 def _candidate_matrix(model: CostModel) -> Float32Array:
-    """[K, BASIS, F]: every candidate field is a scaled row of the basis; constants are multiples of the row `one`."""
+    """[K, BASIS, F]: each candidate field but the loads is a scaled row of the basis; constants are multiples of the row `one`."""
     matrix = np.zeros((model.num_decisions, len(_BASIS), len(CANDIDATE_FIELDS)), np.float32)
     scale = {"miss": 1.0, "cost": 1.0, "prior_cost": 1.0, "slack": SLACK_ZOOM / model.deadline_s}
-    for column, field in enumerate(CANDIDATE_FIELDS):
+    for column, field in enumerate(CANDIDATE_FIELDS[:-2]):
         name = _ROW.get(field.name, field.name)
         if name in _BASIS:
             matrix[:, _BASIS.index(name), column] = scale.get(name, 1 / model.deadline_s)
@@ -294,6 +297,8 @@ class Encoder:
         if timeline.inputs.has_machines:
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
+        num_arrivals = self.cost_model.deadline_s / timeline.inputs["mean_gap_s"]
+        np.minimum(candidates[:, :, _LOADING_INDEX] * num_arrivals[:, None, None], BOUND, out=candidates[:, :, -2:])
 
     def _encode_prices(self, goal_prices: FloatArray) -> FloatArray:
         """[3, N] -> the features of the prices, [N, 4]."""

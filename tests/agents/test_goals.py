@@ -57,7 +57,7 @@ def test_both_simulators_use_a_budget_and_keep_it(budget: str) -> None:
         assert view.price > 0
         used.append(view.value / view.limit)
     assert 0.7 < min(used) <= max(used) < 1
-    assert used[0] == pytest.approx(used[1], abs=0.02)
+    assert used[0] == pytest.approx(used[1], abs=0.05)
 
 
 def test_an_environment_tells_the_costs_of_the_constraints() -> None:

@@ -17,6 +17,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, STATE_FIELDS, Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Observation, Trends
+from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
@@ -103,6 +104,7 @@ def test_candidates_are_the_predictors_numbers() -> None:
         "edge_s": np.array(MODEL.edge_s) / T * np.ones((50, 1)),
         "cloud_s": np.array(MODEL.cloud_s) / T * np.ones((50, 1)),
         "error": np.array(MODEL.expected_error) * np.ones((50, 1)),
+        "device_load": np.array(MODEL.device_s) / np.maximum(raw.mean_gap_s, LEAST_GAP_S)[:, None],
         "wan_s": np.array(MODEL.wan_bytes) / raw.wan_rate_bytes_per_s[:, None] / T,
     }
     near = np.abs(slack_s) < 1e-5

@@ -15,6 +15,8 @@ from scipy.stats import binomtest
 
 from drlctl.commands.model_text import print_added
 from drlctl.envs.scenario import load_scenario
+from drlctl.policy.device_policy import RunningPolicy
+from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.building import measure
@@ -99,10 +101,12 @@ def find_model(folder: Path) -> Path:
 
 
 def list_choices(folder: Path, *settings: str) -> set[str]:
-    """The lossy choices of the default policy for the model that was added in this folder."""
+    """The lossy choices with which a device begins, for the model that was added in this folder."""
     manifest = Engine(find_model(folder)).manifest
-    bundle = generalist_bundle(find_model(folder), load_scenario("local", settings=settings))
-    return {name_choice(find_techniques(manifest, each)) for each in bundle.manifest.cost_model.decisions} - {""}
+    scenario = load_scenario("local", settings=settings)
+    policy = RunningPolicy(ModelPolicy(generalist_bundle(find_model(folder), scenario)))
+    policy.keep_to(manifest, scenario.allowance)
+    return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}
 
 
 @pytest.mark.parametrize(("num_changed", "num_examples"), [(0, 10), (0, 298), (0, 299), (3, 100), (7, 7)])
