@@ -198,9 +198,9 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
         state = _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:
-        views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "requests stay on the device for now"))
+        views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "it has spent too fast, so requests stay on the device"))
     if accounts.energy.limit:
-        views.append(_view_budget("energy_joules", accounts.energy, per_joule, "the device refuses requests for now"))
+        views.append(_view_budget("energy_joules", accounts.energy, per_joule, "it has spent too fast, and refuses requests"))
     return views
 
 

@@ -58,7 +58,7 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
         elif self.name == "changed_answers":
             text = f"{self.value:.2%} of at most {self.limit:.2%}"
         else:
-            unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("kJ", 1e3)
+            unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
             text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; 1 {unit} counts as {self.price * size:,.2f} misses"
         return f"{text}; {self.note}" if self.note else text
 

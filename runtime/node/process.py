@@ -117,8 +117,7 @@ class NodeLoop:
                 )
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             self.machine = build_machine(config, msgspec.structs.replace(equipment, ledger=self._ledger))
-            stack.callback(self._save_ledger, save := partial(save_ledger, Path(config.ledger)))
-            self._saver = stack.enter_context(closing(JobThread[dict[str, object], None]("ledger", save, wake)))
+            self._start_saver(stack)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             identity = self.machine.node.identity
@@ -140,6 +139,11 @@ class NodeLoop:
             if config.announce and context.keyring is not None:
                 stack.callback(Announcer(self.address, context.keyring.own).close)
             self._stack = stack.pop_all()
+
+    def _start_saver(self, stack: ExitStack) -> None:
+        save = partial(save_ledger, Path(self._config.ledger))
+        stack.callback(self._save_ledger, save)  # once more, after the thread has ended
+        self._saver = stack.enter_context(closing(JobThread[dict[str, object], None]("ledger", save, self._waker.wake)))
 
     def _connect(self) -> None:
         self._sockets.poller.add(self._waker)

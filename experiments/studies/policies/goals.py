@@ -95,7 +95,7 @@ def _draw(rows: Sequence[GoalRow]) -> Figure | None:
     if not latency.lines:
         return None
     latency.set(ylabel="latency, ms")
-    misses.set(xlabel="budget, as a multiple of the given one", ylabel="missed, %", xscale="log")
+    misses.set(xlabel="budget, as a multiple of the given one", ylabel="missed, %", xscale="log", ylim=(0, None))
     plain_log(misses.xaxis)
     legend_below(figure, *latency.get_legend_handles_labels())
     return figure

@@ -35,7 +35,7 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 SAMPLED_SHARE, SUSPICIOUS = 0.2, ALARM / 10
-"""The share of the answers that are sampled.  After a changed answer, all of that choice are, until the suspicion has fallen below this."""
+"""The share of the answers that are sampled.  After a changed answer, all lossy ones are, until the suspicion has fallen below this."""
 MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 20, 200
 """After so many lossy answers without an audit, the next one does not give way; and the goal is at risk."""
@@ -71,6 +71,8 @@ class Auditor:
         self._num_answers = self._num_unchecked = self._alarmed_until = 0
         self._is_suspicious = False
         self._running_id = -1
+        self.is_urgent = False
+        """Whether the running audit may delay requests."""
 
     @property
     def _limit(self) -> float:
@@ -82,8 +84,7 @@ class Auditor:
         return self._requests.get(self._running_id)
 
     @property
-    def is_urgent(self) -> bool:
-        """Whether an audit may delay requests."""
+    def _is_behind(self) -> bool:
         return self._is_suspicious or self._num_unchecked >= URGENT_AFTER
 
     def _find_tally(self, hosted: HostedModel, choice: str) -> Tally:
@@ -108,18 +109,13 @@ class Auditor:
         assert task.decision is not None, "it was computed"
         served = _name(task.hosted, task.decision)
         self._num_answers += 1
-        self._is_suspicious = False
         if served != EXACT:
             if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
                 return  # the owner accepts whatever it changes
             self._num_unchecked += 1
-            tally = self._find_tally(task.hosted, served)
-            tally.was_served = True
-            self._is_suspicious = tally.overall.suspicion > SUSPICIOUS
-        if (
-            not ((served != EXACT and self.is_urgent) or self._random.random() < SAMPLED_SHARE)
-            or (summary := _summarise(task, outputs)) is None
-        ):
+            self._find_tally(task.hosted, served).was_served = True
+        is_chosen = (served != EXACT and self._is_behind) or self._random.random() < SAMPLED_SHARE
+        if not is_chosen or (summary := _summarise(task, outputs)) is None:
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
         if wanted != served:
@@ -143,8 +139,8 @@ class Auditor:
         if not self._waiting or self.running is not None or self._node.is_stopping:
             return None
         energy = self._ledger.balance.energy
-        is_urgent = self.is_urgent and self._waiting[-1].wanted == EXACT
-        if is_used_up(energy) or (not is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
+        self.is_urgent = self._is_behind and self._waiting[-1].wanted == EXACT
+        if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
             return None
         self._sample = self._waiting.pop()
         original = self._sample.request
@@ -203,11 +199,13 @@ class Auditor:
         kind = kind_of(manifest)
         choice = sample.served or sample.wanted
         classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
-        if classes and self._find_tally(task.hosted, choice).add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
+        tally = self._find_tally(task.hosted, choice)
+        if classes and tally.add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
             self._paused_until[task.hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
             self._ledger.has_news = True
             if sample.served != EXACT:
                 self._alarmed_until = self._num_answers + PAUSE_ANSWERS
+        self._is_suspicious = bool(classes) and sample.served != EXACT and tally.overall.suspicion > SUSPICIOUS
 
     def view_goal(self) -> list[GoalView]:
         """How the device stands with the limit; empty if there is none to watch."""

@@ -49,6 +49,8 @@ from drlctl.runtime.protocol.reports.feedback import PINGS_PER_REPORT, REPORT_PE
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """The reasons of a policy whose counters have other names."""
+FREE_DEBT = 0.05
+"""With less debt of traffic, reports have all requests."""
 RETRIES_PER_REQUEST = 0.1
 """Share of the requests that may be sent a second time in the long run. More would add load just when fewer nodes are left."""
 
@@ -326,9 +328,10 @@ class Decider:
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
         """As much of a report as the budget for traffic allows now.  A rollout needs all reports, so it may spend more."""
         balance = self._ledger.balance
-        if not balance.traffic.limit or (self._node.releases.rollout.candidate and not accounts.is_used_up(balance.traffic)):
+        has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._node.releases.rollout.candidate else FREE_DEBT)
+        if has_room and not (report.ended and self._num_omitted):
             return report
-        if report.ended and at_s >= self._details_at_s:
+        if report.ended and (has_room or at_s >= self._details_at_s):
             self._details_at_s = at_s + accounts.compute_pause_s(balance, len(msgspec.msgpack.encode(report)))
             report = replace(report, num_omitted=self._num_omitted)
             self._num_omitted = 0

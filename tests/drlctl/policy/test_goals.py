@@ -139,6 +139,7 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str,
     """In ten minutes, a busy device without a budget sends 6,000 pings and 600 reports."""
     camera = Camera("workload.max_similarity=0", setting)
     camera.ask(5, gap_s=gap_s)
+    camera.device.ledger.charge_traffic(2e7)
     camera.messages.clear()
     camera.ask(round(600 / gap_s), gap_s=gap_s)
     assert 10 <= camera.messages[Ping] <= most

@@ -9,6 +9,7 @@ import pytest
 
 from drlctl.client.client import Client
 from drlctl.operate.publishing import publish
+from drlctl.operate.status import status_of
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -33,8 +34,14 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
             return status.release.present, *(node.cores for node in status.telemetry[1:])
         return ()
 
+    def read_traffic() -> float:
+        with Context() as context, Session(context, address) as session:
+            (goal,) = status_of({"device": session.status()}).goals
+            assert "goal traffic_bytes is met" in goal.describe()
+            return goal.worst.value
+
     with contextlib.ExitStack() as stack:
-        own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+        own = ("--set", "goals.traffic_bytes=1e13", "--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
         init = stack.enter_context(running(edge, "init", "calm", "--set", "techniques.picture_codecs=[]", *own))
         assert init.stdout is not None
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
@@ -53,11 +60,13 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
         until(lambda: read_state() == (2, 3), LIMIT_S)
         assert (edge / "log").read_text().count("the node starts again") == 1
 
+        assert read_traffic() > 100_000, "the download counts"
         for process in (init, joined):
             process.kill()
             process.wait()
         stack.enter_context(running(device, "join"))
         until(lambda: computes(client, ON_DEVICE), LIMIT_S)
+        assert read_traffic() > 100_000
         with pytest.raises(DrlctlError, match="similarity"):
             client.infer(SEVEN, decision=ON_EDGE)
 
