@@ -273,7 +273,7 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
         )
     arrays = _decode_weights(files.weights, _tensor_shapes(manifest), path)
     if manifest.feature_schema != schema_of(manifest.cost_model):
-        log.warning("%s was trained on older features, so it decides as the queue price; train or release it again", path)
+        log.warning("%s was trained on older features, so it decides as the queue price; train it again, or use the generalist", path)
         return _reduce_to_rule(manifest, files)
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 

@@ -49,7 +49,9 @@ class Follower:
         with contextlib.ExitStack() as stack:
             context = stack.enter_context(Context(str(folder / "keys")))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
-            self._dealer = stack.enter_context(contextlib.closing(context.dealer(machine.controller, is_watched=True, has_heartbeats=True)))
+            self._dealer = stack.enter_context(
+                contextlib.closing(context.dealer(machine.controller, is_watched=True, has_heartbeats=True, counts_attempts=True))
+            )
             self._calls = CallAnswerer(format_node_address(folder, machine), machine.options.allowed_policies or (), self._waker.wake)
             stack.callback(self._calls.close)
             self._resources = stack.pop_all()

@@ -3,6 +3,7 @@
 `Encoder` computes `state` float32 [N, S], `candidates` float32 [N, K, F] with one row for each decision, and `mask` bool [N, K].
 All features are divided by the unit in the tables below and clipped to [-5, 5].  T is the workload's deadline.  M is the cost of
 a missed request at the present prices, so no feature depends on the unit of cost.
+
 The predicted cost of a decision does not include its effect on later requests.  So the candidates also have the time that they occupy
 on the device, the uplink and the edge, the delay that this imposes on later requests, and the queue price, which contains both.
 """
@@ -36,6 +37,7 @@ USUAL_COST = 0.5
 LEAST_RISK = 0.01
 """For that scale, every request costs this share of a miss more than is predicted."""
 MAX_OTHERS = 31
+
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
     Field("edge_backlog", "reported work on the edge's queue, and own requests on their way there", "T", 0, BOUND),

@@ -51,7 +51,7 @@ class NodeSockets:
 
     def add(self, source: Source, address: bytes) -> None:
         """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
-        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True)
+        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True, counts_attempts=True)
         self._addresses.add(dealer.address)
         for endpoint in dealer.endpoints:
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)

@@ -185,11 +185,20 @@ class Context:
             check_listen(address)
         return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
 
-    def dealer(self, address: str, *, is_watched: bool = False, own: OwnKey | None = None, has_heartbeats: bool = False) -> Dealer:
+    def dealer(
+        self,
+        address: str,
+        *,
+        is_watched: bool = False,
+        own: OwnKey | None = None,
+        has_heartbeats: bool = False,
+        counts_attempts: bool = False,
+    ) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
         For `tcp://KEY@HOST:PORT` that must be the holder of the key. This process then uses its own key, by default that in `keys_dir()`.
         `own` replaces that key, and then no keyring is needed. `has_heartbeats`: see HEARTBEAT_MS.
+        `counts_attempts`: failed connections count as traffic. Read the monitor all the time then, because a full one blocks libzmq.
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
         """
         key = split_address(address)[1]
@@ -199,7 +208,7 @@ class Context:
             )
         if key and own is None:
             own = (self.keyring or Keyring(keys_dir())).own
-        return Dealer(self._context, address, is_watched, own, has_heartbeats)
+        return Dealer(self._context, address, is_watched, own, has_heartbeats, counts_attempts)
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -330,6 +339,7 @@ class Dealer:
         is_watched: bool = False,
         own: OwnKey | None = None,
         has_heartbeats: bool = False,
+        counts_attempts: bool = False,
     ) -> None:
         place, key = split_address(address)
         server_key = curve_key(key) if own is not None else b""
@@ -343,7 +353,7 @@ class Dealer:
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
         if own is not None:
             use_keys(self._socket, own, server_key)
-        self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED) if is_watched else None
+        self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts) if is_watched else None
         """Closed with the socket."""
         try:
             _attach(self._socket, "connect", place)
@@ -445,9 +455,15 @@ class Dealer:
 class Monitor:
     """The connections that a socket opens and closes."""
 
-    def __init__(self, watched: zmq.Socket[bytes], opened: int) -> None:
+    def __init__(self, watched: zmq.Socket[bytes], opened: int, with_attempts: bool = False) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
-        events = opened | zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_MONITOR_STOPPED
+        events = (
+            opened
+            | (zmq.EVENT_CONNECT_DELAYED if with_attempts else 0)
+            | zmq.EVENT_CONNECTED
+            | zmq.EVENT_DISCONNECTED
+            | zmq.EVENT_MONITOR_STOPPED
+        )
         self.handle = self._socket = watched.get_monitor_socket(events, f"inproc://monitor-{next(_numbers)}")
         self._opened = opened
         self.fd = -1

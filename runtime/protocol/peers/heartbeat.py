@@ -114,10 +114,10 @@ def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
 
 
 def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """The rest of a device that is not idle: about two gaps between requests, or 0 while it is busy."""
+    """The rest of a device that is not idle: about four gaps between requests, or 0 while it is busy."""
     if at_s <= busy_until_s:
         return 0.0
-    return idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
+    return 2 * idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
 
 
 def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) -> bool:
