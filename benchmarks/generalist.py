@@ -87,10 +87,8 @@ def main() -> None:
             sim = VectorSim(*test, NUM_CAMERAS // num_devices, decisions=catalogue.decisions, expected_error=True, pool_size=1)
             costs, late = play(sim, QueuePrice(catalogue))
             bundles = [train(tuned, fit.profile, algo=given.algo, seed=seed, out_dir=Path(folder, "run")).bundle for seed in given.seeds]
-            cells = [
-                describe(sim, one, costs)
-                for one in (QueuePrice(untuned(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles))
-            ]
+            policies: list[BatchPolicy] = [QueuePrice(untuned(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles)]
+            cells = [describe(sim, policy, costs) for policy in policies]
             print(f"| {name} | {objective} | {num_devices} | {costs.mean():.3f}; {late:.2%} | {' | '.join(cells)} |", flush=True)
 
 

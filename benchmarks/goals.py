@@ -26,6 +26,7 @@ from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
 from drlctl.agents.tuning.queue_factors import with_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import load_scenario, with_settings
 from drlctl.envs.workload import mean_rate_per_s
@@ -84,7 +85,7 @@ class WithoutPrices:
         self.decisions = policy.decisions
         self._policy = policy
 
-    def choose(self, raw):
+    def choose(self, raw: RawState) -> np.ndarray:
         raw.prices = None
         return self._policy.choose(raw)
 
@@ -97,13 +98,14 @@ def compare(name: str, world: Pair, budget: str) -> None:
     short, profile = world
     period_s = NUM_REQUESTS / mean_rate_per_s(short.workload)
 
-    def run(goals: Goals, policy) -> GoalRun:
+    def run(goals: Goals, policy: BatchPolicy) -> GoalRun:
         scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
     today = run(Goals(period_s=period_s, **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
     limit = SHARES[budget] * float(np.mean([view.value for (view,) in today.devices]))
     goals = Goals(in_time=0.99, period_s=period_s, **{budget: limit})
+    assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
     catalogue = build_catalogue_costs(with_queue_factors(replace(anywhere, goals=goals), profile), profile)
     runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}

@@ -23,6 +23,7 @@ import urllib.request
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import psutil
 from PIL import Image, ImageFilter
@@ -41,7 +42,7 @@ def count_bytes() -> int:
     return counters.bytes_sent + counters.bytes_recv
 
 
-def ask(picture: bytes) -> dict:
+def ask(picture: bytes) -> dict[str, Any]:
     """The answer; empty if there is none."""
     try:
         with urllib.request.urlopen(f"{URL}/v2/models/net/infer", picture, timeout=10) as reply:
@@ -77,7 +78,7 @@ class Site:
     def release(self, *settings: str) -> None:
         self.run("release", *(f"--set={setting}" for setting in settings))
 
-    def play(self, duration_s: float, gap_s: float) -> list[tuple[float, int, dict]]:
+    def play(self, duration_s: float, gap_s: float) -> list[tuple[float, int, dict[str, Any]]]:
         """The time, the kernel's count and the answer of each request."""
         began_at_s = time.monotonic()
         rows = []
