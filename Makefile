@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick soak providers lowest lock kept check bench docs clean install
+.PHONY: help demo test quick soak providers servers lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -44,6 +44,10 @@ soak: $(STAMP)  ## messages and faults from SEEDS=20 times as many seeds as in t
 providers: $(OPENVINO)/.installed  ## the tests of execution providers, with OpenVINO as the second one
 	@echo "== pytest with OpenVINO $(ARGS)"
 	@$(OPENVINO)/bin/python -m pytest tests/conformance/test_providers.py $(ARGS)
+
+servers: $(STAMP)  ## install Triton, without which its tests are skipped; DRLCTL_TEST_SERVERS names another folder than .venv/servers
+	@echo "== installing Triton"
+	@scripts/servers.sh $(BIN)
 
 lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
 	@echo "== pytest with the lowest declared versions"
