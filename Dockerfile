@@ -3,7 +3,7 @@
 ARG BASE=docker.io/library/python:3.12-slim
 
 FROM ${BASE} AS build
-ARG EXTRAS=""
+ARG EXTRAS=site
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ENV PIP_NO_CACHE_DIR=1
 COPY . /src

@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick soak providers servers lowest lock kept check bench docs clean install
+.PHONY: help demo test quick soak providers servers arm lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -48,6 +48,11 @@ providers: $(OPENVINO)/.installed  ## the tests of execution providers, with Ope
 servers: $(STAMP)  ## install Triton, without which its tests are skipped; DRLCTL_TEST_SERVERS names another folder than .venv/servers
 	@echo "== installing Triton"
 	@scripts/servers.sh $(BIN)
+
+arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the answers; needs Debian 12 and QEMU
+	@echo "== installing the emulated device"
+	@scripts/arm.sh
+	@DRLCTL_TEST_ARM=$(CURDIR)/$(VENV)/arm/python $(BIN)/python -m pytest --capture=no tests/test_arm.py
 
 lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
 	@echo "== pytest with the lowest declared versions"

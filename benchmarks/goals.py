@@ -5,6 +5,7 @@
 TRACES is a folder of trace files.  Each camera plays whole traces: of the best third, then of the middle one, then of the worst.
 The goals are 99 % in time, with half of the traffic or 70 % of the energy that the generalist uses without goals.
 `possible` counts the cameras on which any of these policies, or any of 12 sets of fixed weights, meets the goals.
+`best weights` is the set that does so on most cameras, chosen in hindsight.
 """
 
 from __future__ import annotations
@@ -110,12 +111,13 @@ def compare(name: str, world: Pair, budget: str) -> None:
     catalogue = build_catalogue_costs(with_queue_factors(replace(anywhere, goals=goals), profile), profile)
     runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
     runs["generalist without prices"] = run(goals, WithoutPrices(make_generalist(catalogue)))
-    possible = np.any([find_meeting(each) for each in runs.values()], axis=0)
+    fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
-        if not possible.all():
-            objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
-            possible |= find_meeting(run(goals, WithoutPrices(QueuePrice(replace(catalogue, objective=objective)))))
+        objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
+        fixed.append(run(goals, WithoutPrices(QueuePrice(replace(catalogue, objective=objective)))))
+    possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
+    runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
     print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | | |")
     for policy, found in runs.items():
         used = [view.value / view.limit for _, view in found.devices]

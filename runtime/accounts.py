@@ -70,6 +70,8 @@ class Accounts:
     miss_debt: float = MOST_MISSES / 2
     requests: Window = field(default_factory=Window)
     misses: Window = field(default_factory=Window)
+    dear_misses: Window = field(default_factory=Window)
+    """Those that came although their price was about the highest."""
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
 
@@ -102,6 +104,7 @@ def advance(accounts: Accounts, duration_s: float) -> None:
         step = min(num_slots, accounts.slot_left)
         _fade(accounts.requests, step / accounts.slot_left)
         _fade(accounts.misses, step / accounts.slot_left)
+        _fade(accounts.dear_misses, step / accounts.slot_left)
         _fade(accounts.traffic.spent, step / accounts.slot_left)
         _fade(accounts.energy.spent, step / accounts.slot_left)
         accounts.slot_left = accounts.slot_left - step or 1.0
@@ -153,6 +156,7 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
     if accounts.in_time:
         _add(accounts.requests, 1.0)
         _add(accounts.misses, 1.0 if is_missed else 0.0)
+        _add(accounts.dear_misses, 1.0 if is_missed and accounts.miss_debt >= HIGH_DEBT * MOST_MISSES else 0.0)
         debt = accounts.miss_debt + is_missed - AIMED_MISSES * (1 - accounts.in_time)
         accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
 
@@ -195,7 +199,8 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
     views = []
     if accounts.in_time:
         share = max(0.0, float(1 - accounts.misses.total / max(1, accounts.requests.total)))
-        state = _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
+        is_failing = share < accounts.in_time
+        state = _judge(is_failing, 1.0 if is_failing and accounts.dear_misses.total >= 1 else accounts.miss_debt / MOST_MISSES)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:
         views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "it has spent too fast, so requests stay on the device"))

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from drlctl.runtime.errors import MissingExtra
 
 EXTRAS = {
+    "site": ("onnx", "scipy"),
     "train": ("torch", "stable_baselines3"),
     "report": ("matplotlib",),
     "otel": ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http"),
@@ -67,5 +68,5 @@ def requirements(extra: str) -> dict[str, str]:
     from importlib.metadata import requires  # nodes do not need it to start
 
     parts = [line.partition(";") for line in requires("drlctl") or ()]
-    chosen = [text for text, _, marker in parts if re.findall(r"extra == .([\w-]+)", marker) == ([extra] if extra else [])]
+    chosen = [text for text, _, marker in parts if (extra in re.findall(r"extra == .([\w-]+)", marker) if extra else not marker)]
     return {re.split(r"[^\w.-]", text)[0]: text for text in chosen}

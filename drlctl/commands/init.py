@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from drlctl.commands.options import (
+    BackendCaOption,
+    BackendOption,
+    BackendTokenOption,
     BundleOption,
     ControllerHttpOption,
     ControllerListenOption,
@@ -16,6 +19,7 @@ from drlctl.commands.options import (
     ProviderOption,
     ServiceOption,
     SiteOption,
+    read_backend,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
 from drlctl.console.completion import complete_model
@@ -61,6 +65,9 @@ def command(
     node_listen: Annotated[str | None, typer.Option(help="Address of the node [default: as in `drlctl join`].")] = None,
     node_http: Annotated[str | None, typer.Option(help="HOST:PORT of the node's pages [default: as in `drlctl join`].")] = None,
     provider: ProviderOption = None,
+    backend: BackendOption = None,
+    backend_token: BackendTokenOption = None,
+    backend_ca: BackendCaOption = None,
     site: SiteOption = None,
 ) -> None:
     """Start a site: the controller and a node on this machine.
@@ -76,6 +83,7 @@ def command(
 
     require_posix()
     configure()
+    servers = read_backend(backend, backend_token, backend_ca)
     folder = (site or lasting_site_dir()).absolute()
     if service:
         services.check_systemd()
@@ -92,13 +100,15 @@ def command(
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()
-        options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None)
+        options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None, backend=servers)
         units.append(services.controller_unit(folder))
         if founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
         return units
 
-    is_node_unchanged = (node.folder / "files").is_dir() and not (settings or listen or provider) and node_listen is node_http is None
+    is_node_unchanged = (
+        (node.folder / "files").is_dir() and not (settings or listen or provider or backend) and node_listen is node_http is None
+    )
     try:
         if service:
             services.install(prepare())

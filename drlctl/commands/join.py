@@ -9,12 +9,16 @@ import typer
 
 from drlctl.commands.options import (
     AllowNetworkOption,
+    BackendCaOption,
+    BackendOption,
+    BackendTokenOption,
     MachineNameOption,
     NodeDataOption,
     ProviderOption,
     ServiceOption,
     TrainOnOption,
     named_paths,
+    read_backend,
 )
 from drlctl.console.output import note
 
@@ -48,6 +52,9 @@ def command(
         ),
     ] = None,
     provider: ProviderOption = None,
+    backend: BackendOption = None,
+    backend_token: BackendTokenOption = None,
+    backend_ca: BackendCaOption = None,
     data: NodeDataOption = None,
     allow_network: AllowNetworkOption = None,
     policies: Annotated[
@@ -89,6 +96,7 @@ def command(
     from drlctl.site.tokens import decode_token
 
     configure()
+    servers = read_backend(backend, backend_token, backend_ca)
     folder = (folder or machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)
@@ -100,7 +108,7 @@ def command(
     machine = join(folder, decode_token(token), machine_name(name), controller) if token else read_machine(folder)
     if machine is None:
         raise InvalidInput("this machine has not joined a site: give the token that `drlctl init` or `drlctl token new` prints")
-    given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None)
+    given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None, backend=servers)
     given = replace(given, data=named_paths(filter(None, data)) if data else None, train_on=train_on)
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))

@@ -5,12 +5,15 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
 from drlctl.runtime.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from drlctl.runtime.inference.providers import BackendConfig
 
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
@@ -81,6 +84,18 @@ ProviderOption = Annotated[
         help="Execution provider of ONNX Runtime, such as cuda, openvino:GPU or cpu; may be repeated, and the next one is used if one"
         " fails [default: that of the scenario, or else the fastest].",
     ),
+]
+BackendOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="[MODEL=]URL",
+        help="Server of the Open Inference Protocol, such as Triton or KServe, that computes whole models for this node. May be repeated;"
+        " '' for none [default: none].",
+    ),
+]
+BackendTokenOption = Annotated[Path | None, typer.Option(exists=True, dir_okay=False, help="File with its bearer token [default: none].")]
+BackendCaOption = Annotated[
+    Path | None, typer.Option(exists=True, dir_okay=False, help="PEM file with its certificate authority [default: the system's].")
 ]
 DeviceOption = Annotated[
     str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: the one that runs on this host].")
@@ -177,3 +192,17 @@ def named_paths(options: Iterable[str]) -> dict[str, str]:
             raise typer.BadParameter(f"give NAME=PATH, like cifar=/data/cifar-10, got {option!r}", param_hint="--data")
         pairs[name] = str(Path(path).absolute()) if Path(path).exists() else path
     return pairs
+
+
+def read_backend(urls: list[str] | None, token: Path | None, ca: Path | None) -> BackendConfig | None:
+    """The three options for a backend; None if none is given."""
+    from drlctl.runtime.inference.providers import BackendConfig
+
+    if not urls:
+        if token or ca:
+            raise typer.BadParameter("--backend-token and --backend-ca need --backend")
+        return None
+    by_model = {model: url for model, _, url in (text.rpartition("=") for text in urls if text)}
+    if len(by_model) < sum(map(bool, urls)):
+        raise typer.BadParameter("a node takes one --backend for each model; join a further node for a further server")
+    return BackendConfig(urls=by_model, token_file=str(token.absolute()) if token else "", ca_file=str(ca.absolute()) if ca else "")

@@ -20,6 +20,7 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
+from drlctl.runtime.extras import EXTRAS, missing_extra
 from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.newer_data import UPGRADE
 from drlctl.runtime.text import printable_block
@@ -61,6 +62,8 @@ def report(exc: BaseException) -> int:
         return _print_error("interrupted", 128 + signal.SIGINT)
     if isinstance(exc, Terminated):
         return _print_error("ended by SIGTERM", 128 + signal.SIGTERM)
+    if isinstance(exc, ModuleNotFoundError) and exc.name in EXTRAS["site"]:
+        exc = missing_extra("this command", "site")
     message = printable_block(str(exc))
     if isinstance(exc, DrlctlError):
         hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")

@@ -76,7 +76,14 @@ class Holdings:
         """
         reports = self.reports
         if len(reports) > MAX_SHOWN:
-            reports.sort(key=lambda node: (not node.release.error, not is_behind(node, present, candidate), node.tier == "device"))
+            reports.sort(
+                key=lambda node: (
+                    not node.release.error,
+                    not node.release.fallback,
+                    not is_behind(node, present, candidate),
+                    node.tier == "device",
+                )
+            )
         first = reports[:MAX_SHOWN]
         further = [node for node in first if node.release.error][MAX_SHOWN_ERRORS:]
         nodes = tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in first)

@@ -140,6 +140,13 @@ NODE_METRICS = (
         lambda report: [(tuple(name.split("/", 1)), 1) for name in report.providers],
     ),
     NodeMetric(
+        "drlctl_node_provider_failed",
+        "gauge",
+        "1 while the node's backend or accelerator is not in use",
+        {},
+        lambda report: _one(bool(report.release.fallback)),
+    ),
+    NodeMetric(
         "drlctl_node_upstream_up",
         "gauge",
         "1 while the node above is reachable and accepts requests; missing if there is none",

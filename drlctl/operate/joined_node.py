@@ -19,6 +19,7 @@ from drlctl.runtime.config import named_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.extras import require
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
@@ -63,6 +64,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         upstream=machine.addresses(membership.above[0])[0] if membership.tier == "edge" and membership.above else "",
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
+        backend=options.backend or BackendConfig(),
         controller=machine.controller,
         store_dir=str(folder / "files"),
         allowed_policies=options.allowed_policies or (),

@@ -128,6 +128,7 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
             *stopping,
             *(sentence for report in controllers for sentence in report.limits),
             *_unloaded(named),
+            *_list_fallbacks(named),
             *_troubles(named),
             *(f"and {rest} more with a fault" for report in controllers if (rest := report.num_troubled - len(report.troubles)) > 0),
             *(goal.describe() for goal in goals if goal.worst.state != "met"),
@@ -168,6 +169,15 @@ def _unloaded(processes: Mapping[str, StatusReport | ControllerReport | Silent])
         elif isinstance(report, StatusReport) and report.tier != "device":
             errors[name] = report.release.error
     return [f"{name} cannot load a release: {error}" for name, error in errors.items() if error]
+
+
+def _list_fallbacks(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
+    """A line for each node whose backend or accelerator is not in use."""
+    told = {
+        node.name: node.release for report in processes.values() if isinstance(report, ControllerReport) for node in report.rollout.nodes
+    }
+    own = {name: report.release for name, report in processes.items() if isinstance(report, StatusReport)}
+    return [f"{name} has fallen back: {view.fallback}" for name, view in (told | own).items() if view.fallback]
 
 
 def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:

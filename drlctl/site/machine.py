@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
 from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, write_allowed
 from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
@@ -49,6 +50,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     http: str | None = None
     address: str | None = None
     providers: tuple[str, ...] | None = None
+    backend: BackendConfig | None = None
     data: dict[str, str] | None = None
     networks: tuple[str, ...] | None = None
     train_on: str | None = None

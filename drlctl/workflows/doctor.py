@@ -49,7 +49,7 @@ def examine() -> list[Check]:
     """Run all checks.  `fail`: drlctl does not work here; `warn`: a part of it does not."""
     return [
         _python(),
-        *map(_packages, ("", "train", "report")),
+        *map(_packages, ("", "site", "train", "report")),
         _inference(),
         _cores(),
         _threads(),

@@ -99,6 +99,7 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
         tier = _tier_of_head(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
     for tier, codec_s in enumerate(_codec_s(profile, decision, p, q, end, split)):
+        seconds[tier] *= profile.find_parts_factor(TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit)
         seconds[tier] += codec_s
     used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]  # encoding alone counts too
     return ExitPath(

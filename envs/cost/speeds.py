@@ -36,7 +36,7 @@ def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, 
     speeds = {}
     for node in nodes:
         if node.speeds:
-            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=())
+            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0)
             speeds[node.tier] = TierSpeed(speed, node.cores)
     return speeds
 
@@ -116,4 +116,8 @@ def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops
         weights_s = is_run * reference_s
         own = weights_s.any(axis=1) & np.array([decision.variant == variant for decision in decisions])
         slowdowns[own] = weights_s[own] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[own].sum(axis=1)
+    for index, decision in enumerate(decisions):
+        slowdowns[index] *= speed.find_parts_factor(
+            decision.variant, stops[index] - starts[index] == num_stages and not decision.early_exit
+        )
     return slowdowns

@@ -11,6 +11,15 @@ from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import DType, TensorSpec
 
 TEXT = "text"
+BYTES = "BYTES"
+DATATYPES = {
+    "BOOL": "bool",
+    **{f"{sign}INT{bits}": f"{sign.lower()}int{bits}" for sign in ("", "U") for bits in (8, 16, 32, 64)},
+    **{f"FP{bits}": f"float{bits}" for bits in (16, 32, 64)},
+    BYTES: TEXT,
+}
+"""The name of a type in the Open Inference Protocol -> ours."""
+DATATYPE_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 
 
 class TensorType(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Computation of model segments with ONNX Runtime.
+"""Computation of model segments with ONNX Runtime, and of whole models on a backend.
 
 Sessions are created when they are first needed, from files that match the manifest's hashes, and then kept. All
 threads share them. A session takes time to load, and has a copy of all weights but those of convolutions. So most segments run as a
@@ -31,9 +31,10 @@ from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
 from drlctl.runtime.host.limits import return_free_memory
+from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.providers import CPU, with_cpu
+from drlctl.runtime.inference.providers import CPU, BackendConfig, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
 from drlctl.runtime.messages import Tier
@@ -62,14 +63,18 @@ class Engine:
     `providers` are ONNX Runtime's execution providers in the order in which they are tried (runtime/inference/providers.py). With an
     empty order, those of this host are measured on each variant, and the fastest is the first.
     `max_threads`: with more than 1, loading a segment also loads it in the twin that `threaded` returns.
-
+    `backend`: may name a server for this model, which then computes the full variant's uncut requests.
     Raises UnknownModel for a folder without a model, InvalidConfig for unknown providers.
     """
 
-    def __init__(self, source: Path | StoredModel, providers: Sequence[str] = (CPU,), max_threads: int = 1) -> None:
+    def __init__(
+        self, source: Path | StoredModel, providers: Sequence[str] = (CPU,), max_threads: int = 1, backend: BackendConfig | None = None
+    ) -> None:
         self.manifest = load_manifest(source) if isinstance(source, Path) else source.manifest
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
         self.num_threads = 1
+        self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
+        self.backend: BackendSession | None = None
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
         self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
@@ -85,6 +90,8 @@ class Engine:
         """The engine that computes a loaded variant with several threads; None if the variant is too quick, or is not on the CPU."""
         if self._twin is None or self._providers.get(variant, ())[:1] != (CPU,):
             return None
+        if self._backend_config is not None and variant == self.manifest.full_variant:
+            return None
         return self._twin if sum(self._info(variant).stage_reference_s) >= THREADED_FROM_S else None
 
     def providers(self) -> dict[str, tuple[str, ...]]:
@@ -93,6 +100,21 @@ class Engine:
         for (variant, *_), runner in self._sessions.copy().items():
             used.setdefault(variant, set()).add(runner.session.provider)
         return {variant: tuple(sorted(names)) for variant, names in used.items()}
+
+    @property
+    def concurrency(self) -> Concurrency | None:
+        """That of the backend, while it is in use."""
+        return self.backend.concurrency if self.backend is not None and not self.backend.fallback else None
+
+    @property
+    def fallback(self) -> str:
+        """Why a backend or an accelerator is not in use; empty if none has failed."""
+        return max((runner.session.fallback for runner in self._sessions.copy().values()), default="")
+
+    def check(self) -> None:
+        """Check the backend, and try failed accelerators again. It may take seconds."""
+        for runner in list(self._sessions.copy().values()):
+            runner.session.check()
 
     def preload(self, tier: Tier | None = None, variant: str | None = None) -> None:
         """Load all segments that a tier may run (default: any tier), of all variants or of one.
@@ -153,13 +175,24 @@ class Engine:
         parts = info.sessions(start, stop, exit)
         if len(parts) == 1:
             return self._session(variant, start, stop, exit)
-        is_whole_on_cpu = len(parts) == self.manifest.num_stages and self._providers.get(variant, (CPU,))[0] == CPU
-        if is_whole_on_cpu and info.is_worth_a_session(start, stop, count_shareable(self._read_weights(variant, info).by_name)):
+        if len(parts) == self.manifest.num_stages:
             with suppress(MissingFile):  # the stages give the same answer
-                whole = self._session(variant, start, stop, exit)
-                if info.is_worth_a_session(start, stop, whole.session.shared_bytes):
+                if (whole := self._load_whole(variant, exit)) is not None:
                     return whole
         return _Chain([self._session(variant, *part) for part in parts])
+
+    def _load_whole(self, variant: str, exit: int | None) -> _Runner | None:
+        """One session for all stages; None if it would run on the CPU, and copy too many weights."""
+        info = self._info(variant)
+        stop = self.manifest.num_stages
+        if variant not in self._providers:
+            self._providers[variant] = self._rank_providers(variant)
+        if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
+            return self._session(variant, 0, stop, exit)
+        if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
+            return None
+        whole = self._session(variant, 0, stop, exit)
+        return whole if info.is_worth_a_session(0, stop, whole.shared_bytes) else None
 
     def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
         segment = self._info(variant).segments.get(segment_key(start, stop, exit))
@@ -174,20 +207,25 @@ class Engine:
     def _open(self, variant: str, start: int, segment: SegmentFile) -> _Runner:
         graph = self._graph(variant, start, segment)
         if variant not in self._providers:
-            self._providers[variant] = self._rank_providers(variant, graph)
+            try:
+                self._providers[variant] = self._rank_providers(variant)
+            except MissingFile:
+                self._providers[variant] = rank_providers(graph)
         session = ProviderSession(graph, self._providers[variant])
         if session.missing:
             orders = self._providers.items()
             self._providers = {name: tuple(one for one in order if one not in session.missing) for name, order in orders}
-        return _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
+        runner = _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
+        if self._backend_config and variant == self.manifest.full_variant and segment == self._find_largest(variant, "edge"):
+            runner.session = self.backend = BackendSession(session, self.manifest, self._backend_config, graph.example())
+        return runner
 
-    def _rank_providers(self, variant: str, graph: Graph) -> tuple[str, ...]:
-        """Measure providers on the most that every tier runs, or on `graph` if that file is not here."""
-        whole = self._info(variant).segments[segment_key(*self.manifest.largest_segment("device"))]
-        try:
-            return rank_providers(self._graph(variant, 0, whole))
-        except MissingFile:
-            return rank_providers(graph)
+    def _find_largest(self, variant: str, tier: Tier) -> SegmentFile:
+        return self._info(variant).segments[segment_key(*self.manifest.largest_segment(tier))]
+
+    def _rank_providers(self, variant: str) -> tuple[str, ...]:
+        """Measure providers on the most that every tier runs. Raises MissingFile."""
+        return rank_providers(self._graph(variant, 0, self._find_largest(variant, "device")))
 
     def _graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
         """A segment with its weights. Raises UnknownModel."""
@@ -226,13 +264,14 @@ class _Runner:
     """A session, and the checks and conversions of its tensors."""
 
     def __init__(self, session: ProviderSession, manifest: Manifest, variant: str, start: int, *, any_batch: bool) -> None:
-        self.session = session
+        self.session: ProviderSession | BackendSession = session
+        self.shared_bytes = session.shared_bytes
         self._manifest = manifest
         self._variant = variant
         self._start = start
         self._any_batch = any_batch
         self._specs = manifest.variants[variant].cuts[start]
-        self._inputs = [value.name for value in session.session.get_inputs()]
+        self._inputs = session.input_names
         self._shapes = [spec.shape for spec in self._specs]
         self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]

@@ -1,4 +1,4 @@
-"""Names of ONNX Runtime's execution providers in configurations, and how each selects a device.
+"""Names of ONNX Runtime's execution providers in configurations, and the address of an inference server.
 
 `cuda` is a provider, and `cuda:1` and `openvino:GPU` also name the device. This module does not import ONNX Runtime, because commands
 check scenarios without it.
@@ -9,9 +9,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from drlctl.runtime.errors import InvalidConfig, unknown_name
 
 CPU = "cpu"
+BACKEND = "backend"
+MODELS_PATH = "/v2/models/"
+
+
+class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The inference servers that compute for a node (runtime/inference/backend.py)."""
+
+    urls: dict[str, str] = {}
+    """Model -> the URL of a server, or of one of its models. "" stands for all other models."""
+    token_file: str = ""
+    ca_file: str = ""
+
+    def find_url(self, model: str) -> str:
+        """The URL of a model on its server; empty if it has none."""
+        url = self.urls.get(model, self.urls.get("", "")).rstrip("/")
+        return url if not url or MODELS_PATH in url else f"{url}{MODELS_PATH}{model}"
 
 
 class Provider(NamedTuple):

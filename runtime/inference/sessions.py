@@ -1,4 +1,4 @@
-"""ONNX Runtime sessions on execution providers. A provider that fails gives way to the next one.
+"""ONNX Runtime sessions on execution providers. A provider that fails gives way to the next one, and is tried again later.
 
 ONNX Runtime replaces failing providers too, but only for some errors, and it prints to standard output.
 """
@@ -40,6 +40,8 @@ MEMORY_SHARE = 0.75
 WARNING, FATAL = 2, 4
 """Severities of ONNX Runtime's log messages."""
 
+Feed = dict[str, np.ndarray]
+
 _RUN_OPTIONS = ContextVar[ort.RunOptions | None]("run options", default=None)
 
 
@@ -66,6 +68,10 @@ class MissingProvider(SystemFailure):
 
 class WrongProvider(SystemFailure):
     """An execution provider whose results differ from the CPU's."""
+
+
+class UnusedProvider(SystemFailure):
+    """An execution provider that supports no operator of a graph."""
 
 
 class Cancellation:
@@ -97,6 +103,9 @@ class ProviderSession:
         self._changing = threading.Lock()
         self.missing: set[str] = set()
         """Providers that this host does not have."""
+        self._failures: dict[str, str] = {}
+        self._retried: list[str] = []
+        """The failed providers that may recover."""
         for provider in providers:
             try:
                 self._use(provider, open_session(graph, provider))
@@ -107,8 +116,38 @@ class ProviderSession:
                 log.warning("%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
                 if isinstance(exc, MissingProvider):
                     self.missing.add(provider)
+                self._add_failure(provider, exc)
+        self.input_names = [value.name for value in self.session.get_inputs()]
 
-    def run(self, feed: dict[str, np.ndarray], *, frees_memory: bool = False) -> list[np.ndarray]:
+    @property
+    def fallback(self) -> str:
+        """Why it does not use the first provider; empty if that has not failed."""
+        failures = self._failures.copy().items()
+        return next((f"{self.provider} computes in place of {provider}: {error}" for provider, error in failures), "")
+
+    def check(self) -> None:
+        """Return to a provider that has failed, if it loads and computes as the CPU does."""
+        for index, provider in enumerate(self._retried.copy()):
+            try:
+                session = open_session(self._graph, provider)
+            except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+                log.debug("%s: %s still fails: %s", self._graph.name, provider, exc)
+                continue
+            with self._changing:
+                for recovered in self._providers[self._providers.index(provider) :]:
+                    self._failures.pop(recovered, None)
+                del self._retried[index:]
+                self._use(provider, session)
+            log.warning("%s: the execution provider %s works again", self._graph.name, provider)
+            return
+
+    def _add_failure(self, provider: str, error: Exception) -> None:
+        if not isinstance(error, UnusedProvider):
+            self._failures[provider] = str(error)
+        if not isinstance(error, MissingProvider | WrongProvider | UnusedProvider):
+            self._retried.append(provider)
+
+    def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
         """Compute all outputs, with the next provider if this one fails. Raises its error if all fail.
 
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
@@ -131,10 +170,10 @@ class ProviderSession:
         """Size of the weights of which it has no copy."""
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
-        if provider == self._providers[-1]:
+        if provider == self._providers[-1] and not self._retried:
             self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened
 
-    def _run_on_next(self, failed: ort.InferenceSession, feed: dict[str, np.ndarray], error: Exception) -> list[np.ndarray]:
+    def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, error: Exception) -> list[np.ndarray]:
         """The first provider that succeeds stays in use. If all fail, the input is the cause, and nothing changes."""
         with self._changing:
             first = self._providers.index(self.provider) + (self.session is failed)  # another thread may have replaced the session
@@ -150,6 +189,7 @@ class ProviderSession:
                     log.warning(
                         "%s: the execution provider %s failed, %s replaces it: %s", self._graph.name, self.provider, provider, error
                     )
+                    self._add_failure(self.provider, error)
                     self._use(provider, self._opened[provider])
                 return outputs
         raise error
@@ -158,7 +198,7 @@ class ProviderSession:
 def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     """Load a graph on one execution provider, with the CPU for unsupported operators, and compare one run with the CPU's.
 
-    Raises MissingProvider, SystemFailure if it supports none of the operators, WrongProvider, and the errors of ONNX Runtime.
+    Raises MissingProvider, UnusedProvider, WrongProvider, and the errors of ONNX Runtime.
     """
     name, device = split_name(provider)
     kind = PROVIDERS[name]
@@ -182,7 +222,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     if kind.full_name not in session.get_providers():
         raise MissingProvider("its device, driver or a library is missing")
     if not _computes(session, kind.full_name):
-        raise SystemFailure("it supports no operator of this graph")
+        raise UnusedProvider("it supports no operator of this graph")
     feed = _trial_feed(session, graph)
     expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
     if not _is_close(session.run(None, feed), expected, is_exact=graph.is_exact):
@@ -260,7 +300,7 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
     return (*sorted(faster, key=times_s.__getitem__), CPU)
 
 
-def _trial_feed(session: ort.InferenceSession, graph: Graph) -> dict[str, np.ndarray]:
+def _trial_feed(session: ort.InferenceSession, graph: Graph) -> Feed:
     return {value.name: tensor for value, tensor in zip(session.get_inputs(), graph.example(), strict=True)}
 
 
@@ -271,7 +311,7 @@ def _computes(session: ort.InferenceSession, full_name: str) -> bool:
     return any(part.ep_name == full_name for part in session.get_provider_graph_assignment_info())
 
 
-def _fastest_run_s(session: ort.InferenceSession, feed: dict[str, np.ndarray]) -> float:
+def _fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
     times_s: list[float] = []
     while len(times_s) < MIN_RUNS or sum(times_s) < MIN_TIMING_S:
         started_at_s = time.perf_counter()

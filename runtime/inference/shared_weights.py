@@ -11,17 +11,22 @@ import hashlib
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
 import onnxruntime as ort
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 MIN_BYTES = 1 << 16
 """With fewer weights of convolutions in a graph, a copy costs less than the longer loading."""
 CACHE_LINE_BYTES = 64
-CONVOLUTIONS = ("Conv", "FusedConv")
-
+CONVOLUTIONS = (b"Conv", b"FusedConv")
+MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
+TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
+DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
+"""Numbers of fields and types. Source: onnx.proto. The package onnx would add 40 MB to a device."""
 _IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], bytes], ort.OrtValue] = WeakValueDictionary()
 """By shape and hash. The sessions keep them."""
 
@@ -50,10 +55,8 @@ def num_bytes(value: ort.OrtValue) -> int:
 def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
     """Optimise a graph as a session with these options would, which have its weights. It changes the options.
 
-    Raises OSError without room for temporary files, ValueError for weights that cannot be read, and the errors of ONNX Runtime.
+    Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot be read, and the errors of ONNX Runtime.
     """
-    import onnx  # 11 MB, which other nodes save
-
     with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
         graph_path = Path(folder, "graph.onnx")
         weights_path = Path(folder, "weights")
@@ -62,23 +65,27 @@ def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
         options.add_session_config_entry("session.disable_prepacking", "1")
         ort.InferenceSession(data, options, providers=["CPUExecutionProvider"], enable_fallback=0)
         optimised = graph_path.read_bytes()
-        graph = onnx.load_model_from_string(optimised).graph
-        kernels = {node.input[1] for node in graph.node if node.op_type in CONVOLUTIONS}
-        weights = {}
-        for tensor in graph.initializer:
-            if place := {entry.key: entry.value for entry in tensor.external_data}:
-                dtype = onnx.helper.tensor_dtype_to_np_dtype(tensor.data_type)
-                weights[tensor.name] = _read(weights_path, place, dtype).reshape(tuple(tensor.dims))
+        (graph,) = _read_field(optimised, MODEL_GRAPH)
+        convolutions = [node for node in _read_field(graph, GRAPH_NODE) if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS]
+        kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
+        external = [tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)]
+        weights = {_read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(weights_path, tensor) for tensor in external}
     shared = {name: _the_one_copy(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
     others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
     return OptimisedGraph(optimised, shared | others, shared)
 
 
-def _read(path: Path, place: Mapping[str, str], dtype: np.dtype) -> np.ndarray:
-    """The values at a place of ONNX's external data."""
+def _read_field(message: bytes, number: int) -> list[Any]:
+    return [field.data for field in UnknownFieldSet(Empty.FromString(message)) if field.field_number == number]
+
+
+def _read_tensor(path: Path, tensor: bytes) -> np.ndarray:
+    """The values of a tensor with external data."""
+    place = {_read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode() for entry in _read_field(tensor, TENSOR_PLACE)}
     if place["location"] != path.name:
         raise ValueError(f"expected optimised weights in {path.name!r}, got {place['location'][:100]!r}")
-    return np.fromfile(path, np.uint8, int(place["length"]), offset=int(place.get("offset", 0))).view(dtype)
+    content = np.fromfile(path, np.uint8, int(place["length"]), offset=int(place.get("offset", 0)))
+    return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(_read_field(tensor, TENSOR_SHAPE))
 
 
 def _the_one_copy(array: np.ndarray) -> ort.OrtValue:

@@ -50,7 +50,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     """Run each variant as far as the tier can, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
     single, alone = dict[str, float](), dict[str, float]()
-    percents = {}
+    percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
         single[variant] = alone[variant] = _slowdown(engine, variant, tier)
         threaded = engine.threaded(variant)
@@ -58,21 +58,25 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
             alone[variant] = min(single[variant], _slowdown(threaded, variant, tier))
         fastest = threaded if threaded is not None and alone[variant] < single[variant] else engine
         if manifest.largest_segment(tier)[1] > 1:
-            percents[variant] = _compare_stages(fastest, variant)
+            percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
     is_on_cpu = engine.providers().get(full) == (CPU,)
-    return Speed(
+    speed = Speed(
         tuple(alone.items()),
         decoding=single[full] if is_on_cpu else 1.0,
         speedup=min(single[full] / alone[full], MAX_SLOWDOWN),
         stage_percents=tuple(percents.items()),
     )
+    if (concurrency := engine.concurrency) is None:
+        return speed
+    parts_factor = limit_slowdown(in_stages.get(full, alone[full]) / alone[full])
+    return replace(speed, speedup=concurrency.slowdown, parts_factor=parts_factor)
 
 
 def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
     slowdown = _slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
-    return _slow_down(measured, slowdown / (measured.slowdown * measured.speedup))
+    return _slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
 
 def _slow_down(speed: Speed, factor: float) -> Speed:
@@ -97,8 +101,8 @@ def _slowdown(engine: Engine, variant: str, tier: Tier, most_runs: int = MOST_RU
     return limit_slowdown(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
 
 
-def _compare_stages(engine: Engine, variant: str) -> tuple[int, ...]:
-    """The slowdown of each stage in percent of the whole variant's.
+def _compare_stages(engine: Engine, variant: str) -> tuple[tuple[int, ...], float]:
+    """The slowdown of each stage in percent of their mean, and that mean.
 
     The stages take turns, as in a request.  The fastest run of each counts, because a pause of the host hits only some of them.
     """
@@ -111,8 +115,8 @@ def _compare_stages(engine: Engine, variant: str) -> tuple[int, ...]:
         rounds_s.append([timeit(run, number=1) for run in runs])
     slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.reference_s(variant, *stage) for stage in stages], 1e-9)
     weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.reference_s(variant, *stages[-1])]
-    percents = 100 * slowdowns / np.average(slowdowns, weights=np.maximum(weights_s, 1e-9))
-    return tuple(map(round, np.clip(percents, 1, MAX_STAGE_PERCENT)))
+    mean = float(np.average(slowdowns, weights=np.maximum(weights_s, 1e-9)))
+    return tuple(map(round, np.clip(100 * slowdowns / mean, 1, MAX_STAGE_PERCENT))), mean
 
 
 class _Recent:
@@ -165,10 +169,11 @@ class SpeedEstimate:
         self._measured = speed
         self._stages, self._decoding = _Recent(), _Recent()
 
-    def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool) -> None:
+    def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool, is_whole: bool = True) -> None:
         """Add the work of one request.  Work that it did not have has the reference time 0.  `is_alone`: whether it had all threads."""
         speed = self._measured or Speed()
-        self._stages.add(Timing(stages.took_s, stages.reference_s * speed.of(variant) * (1.0 if is_alone else speed.speedup)), at_s)
+        slowdown = speed.of(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
+        self._stages.add(Timing(stages.took_s, stages.reference_s * slowdown), at_s)
         self._decoding.add(decoding, at_s)
 
     def report(self, full_variant: str, at_s: float) -> Speed | None:
@@ -191,7 +196,8 @@ class SpeedEstimate:
 
 def _difference(one: Speed, other: Speed) -> float:
     """The largest factor between two figures of the speeds, at least 1."""
-    pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), *((one.of(name), value) for name, value in other.slowdowns)]
+    pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), (one.parts_factor, other.parts_factor)]
+    pairs += [(one.of(name), value) for name, value in other.slowdowns]
     for name, percents in other.stage_percents:
         pairs += zip(dict(one.stage_percents).get(name, ()), percents, strict=False)
     return max(max(pair) / min(pair) for pair in pairs)

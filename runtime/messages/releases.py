@@ -63,6 +63,8 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """All that are ready for requests."""
     error: Error = ""
     """Why it cannot load a release of the rollout."""
+    fallback: Error = ""
+    """Why its backend or accelerator does not compute a model."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -34,6 +34,8 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     """Gain from several threads.  Stages take this many times as long beside other requests."""
     stage_percents: Annotated[tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
     """(variant, slowdown of each stage in percent of the variant's).  They are whole numbers, so that heartbeats stay small."""
+    parts_factor: Slowdown = 1.0
+    """Parts of the full model are so many times slower, because a backend computes only the whole of it."""
 
     @property
     def slowdown(self) -> float:
@@ -43,6 +45,10 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     def of(self, variant: str) -> float:
         """The slowdown of a variant.  One that was not measured counts as the full model."""
         return dict(self.slowdowns).get(variant, self.slowdown)
+
+    def find_parts_factor(self, variant: str, is_whole: bool) -> float:
+        """The further factor on the time of a segment. `is_whole`: whether it has all stages, and no early exit."""
+        return self.parts_factor if not is_whole and self.slowdowns and variant == self.slowdowns[0][0] else 1.0
 
     def list_stage_slowdowns(self, variant: str, num_stages: int) -> list[float]:
         """The slowdown of each stage, and of the head that follows it.  Stages that were not measured have that of the variant."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import msgspec
@@ -9,6 +10,7 @@ import msgspec
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import keys_dir
 from drlctl.runtime.messages import TIERS, Tier
@@ -16,7 +18,7 @@ from drlctl.runtime.messages.common import Fraction
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.topology import Topology, node_name
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.transport.sockets import check_listen
+from drlctl.runtime.transport.sockets import check_listen, is_local
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,6 +65,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     allowed_policies: tuple[str, ...] = ()
     """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
     topology: Topology = Topology()
+    backend: BackendConfig = BackendConfig()
     training: TrainingAccess = TrainingAccess()
     """Permissions of training jobs on this node."""
     exit_with_parent: bool = False
@@ -70,12 +73,25 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def __post_init__(self) -> None:
         check_listen(self.listen, self.keys)
+        for url in self.backend.urls.values():
+            self._check_backend(url)
         if (self.other_edges or self.finds_edges) and self.tier != "device":
             raise InvalidConfig(f"only a device has several nodes above; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":
             raise InvalidConfig(f"only a device decides, and takes --allow-policy; this node is the {self.tier}")
         if self.upstream and self.tier == "cloud":
             raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
+
+    def _check_backend(self, url: str) -> None:
+        parts = re.fullmatch(r"(https?)://([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?(/[\w./%~-]*)?", url, re.ASCII)
+        if parts is None:
+            raise InvalidConfig(f"expected a backend such as https://HOST:PORT or http://HOST/v2/models/NAME, got {url!r}")
+        if is_local(f"tcp://{parts[2]}:0"):
+            return
+        if self.tier == "device":
+            raise InvalidConfig(f"a device's backend must be on its own host, got {url}; join an edge or a cloud near that server")
+        if parts[1] == "http" and (self.backend.token_file or self.backend.ca_file):
+            raise InvalidConfig(f"a backend with a token or a certificate needs https://, got {url}")
 
     @property
     def above(self) -> tuple[str, ...]:

@@ -252,6 +252,11 @@ class NodeMachine:
     def _on_tick(self, tick: events.Tick) -> list[Effect]:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
         self._providers = self._providers if tick.providers is None else tick.providers
+        if tick.fallback is not None:
+            self.releases.fallback = tick.fallback
+        if tick.num_workers and tick.num_workers != self._own_speeds.cores:
+            self._own_speeds = replace(self._own_speeds, cores=tick.num_workers)
+            self.scheduler.resize(tick.num_workers)
         if tick.speeds is not None and tick.speeds != self._own_speeds.speeds:
             self._own_speeds = replace(self._own_speeds, speeds=tick.speeds)
             self.scheduler.assume(tick.speeds.values())
@@ -287,7 +292,7 @@ class NodeMachine:
             pace=self.scheduler.pace.least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
-            cores=self.identity.cores,
+            cores=self._own_speeds.cores,
             speeds=self._own_speeds.speeds,
             mean_jobs=mean_jobs(self.down.jobs, at_s),
             batch_gain=self.scheduler.batch_gain,

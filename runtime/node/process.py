@@ -29,6 +29,8 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.node.build import build_machine
@@ -42,6 +44,7 @@ from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.cache_copier import CacheCopier
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
+from drlctl.runtime.node.workers.provider_checker import check_providers
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
@@ -120,16 +123,7 @@ class NodeLoop:
             self._start_saver(stack)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
-            identity = self.machine.node.identity
-            emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
-            niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
-            meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload, niceness=niceness)
-            self._meter = stack.enter_context(closing(meter))
-            if config.tier != "device" and self._releases.has_resumed:
-                self._meter.begin_at_s = time.perf_counter() + SETTLING_S
-            else:
-                self._meter.measure_all()
-            self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, identity.cores, self._meter, niceness)))
+            self._start_computing(stack)
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
@@ -139,6 +133,22 @@ class NodeLoop:
             if config.announce and context.keyring is not None:
                 stack.callback(Announcer(self.address, context.keyring.own).close)
             self._stack = stack.pop_all()
+
+    def _start_computing(self, stack: ExitStack) -> None:
+        config = self._config
+        wake = self._waker.wake
+        identity = self.machine.node.identity
+        emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
+        niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
+        meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload, niceness=niceness)
+        self._meter = stack.enter_context(closing(meter))
+        if config.tier != "device" and self._releases.has_resumed:
+            self._meter.begin_at_s = time.perf_counter() + SETTLING_S
+        else:
+            self._meter.measure_all()
+        stack.enter_context(check_providers(self._engines))
+        max_workers = max(identity.cores, MAX_WORKERS if config.backend.urls else 1)
+        self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, max_workers, self._meter, niceness)))
 
     def _start_saver(self, stack: ExitStack) -> None:
         save = partial(save_ledger, Path(self._config.ledger))
@@ -167,8 +177,23 @@ class NodeLoop:
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
-        engines = {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
-        return {f"{name}/{variant}": used for name, engine in engines.items() for variant, used in engine.providers().items()}
+        return {f"{name}/{variant}": used for name, engine in self._in_use.items() for variant, used in engine.providers().items()}
+
+    @property
+    def _in_use(self) -> dict[str, Engine]:
+        return {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
+
+    def _describe_fallback(self) -> str:
+        unknown = [
+            f"--backend names {name}, which is no model of the site" for name in self._config.backend.urls.keys() - {"", *self._in_use}
+        ]
+        return "; ".join([*(f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)), *unknown])
+
+    def _count_workers(self) -> int:
+        """The number that the site has set, or else the most that any model can use: on its backend, or on this host's cores."""
+        cores = self.machine.node.identity.cores
+        useful = [(engine.concurrency or Concurrency(cores)).num_workers for engine in self._in_use.values()]
+        return self._config.topology.machine(self._config.tier, self._config.name).cores or max(useful, default=cores)
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once. Signal handlers and threads may call it."""
@@ -271,6 +296,8 @@ class NodeLoop:
                 providers=self.providers(),
                 speeds=speeds,
                 traffic_bytes=self._sockets.count_traffic(),
+                fallback=self._describe_fallback(),
+                num_workers=self._count_workers(),
             )
         )
         self._publish(at_s)

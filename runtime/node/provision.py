@@ -61,7 +61,7 @@ class Provision:
         return ModelCopied(key=key, manifest=manifest, fixed_fractions=fractions), engine
 
     def _load(self, source: Path | StoredModel, *, is_hurried: bool = False) -> Engine:
-        engine = Engine(source, self._machine.provider_order, self._machine.threads_on(usable_cores()))
+        engine = Engine(source, self._machine.provider_order, self._machine.threads_on(usable_cores()), self._config.backend)
         if is_hurried:
             engine.load(engine.manifest.full_variant, *engine.manifest.largest_segment(self._config.tier))
         elif self._config.preload:

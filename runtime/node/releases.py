@@ -60,6 +60,7 @@ class Releases:
         """Whether the controller has answered on the present connection."""
         self.loading: ReleaseRef | None = None
         """There is one such job at a time, whatever the controller sends."""
+        self.fallback = ""
         self._use = use
         self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
         self._is_cancelled = False
@@ -85,6 +86,7 @@ class Releases:
             present=self.present.ref.number if self.present.ref is not None else 0,
             held=tuple(release.ref.number for release in self.held if release.ref is not None),
             error=next((each.error for each in self._wanted.values() if each.error), ""),
+            fallback=self.fallback[:MAX_ERROR_CHARS],
         )
 
     # ------------------------------------------------------------ events

@@ -327,6 +327,12 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             " may be inaccurate; profile again when the host is less busy"
         ]
 
+    def find_parts_factor(self, tier: Tier, variant: str, num_stages: int, has_early_exits: bool) -> float:
+        """As in Speed, for a segment of so many stages."""
+        if self.speeds is None:
+            return 1.0
+        return self.speeds[TIERS.index(tier)].find_parts_factor(variant, num_stages == self.num_stages and not has_early_exits)
+
     def provider_notice(self) -> list[str]:
         """A line for each tier that computed with other execution providers than the CPU's."""
         lines = []

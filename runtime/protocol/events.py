@@ -208,6 +208,10 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """As in NodeTelemetry; None: not read again."""
     traffic_bytes: int = 0
     """All that the process has exchanged with the nodes above and the controller; 0: not read again."""
+    fallback: str | None = None
+    """As in ReleaseView; None: not read again."""
+    num_workers: int = 0
+    """Requests to compute at the same time; 0: as before."""
 
 
 Event = (

@@ -59,6 +59,7 @@ function showState(kind, text, notices) {
 function drawState({ devices, faults: own, drifts, goals, losses, rollout, recent }) {
   const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
   const faults = [...own.map((text) => `${text}.`), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
+  faults.push(...rollout.nodes.filter(({ release }) => release.fallback).map(({ name, release }) => `${name} has fallen back: ${release.fallback}.`));
   const notices = [
     faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
     losses.length && notice("warn", "Lost edge.", losses.map(sentence).join(" ")),

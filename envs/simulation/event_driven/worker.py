@@ -165,4 +165,5 @@ class Worker:
         if exit is None and run.codec != IDENTITY:
             codec_s += info.codecs[run.codec].encode_s[tier][run.stop]
         stages_s = info.compute_s(tier, run.start, stop) + sum(info.head_s[tier][head] for head in heads)
+        stages_s *= self._profile.find_parts_factor(tier, run.variant, stop - run.start, bool(run.early))
         return RunCost(stages_s, codec_s, exit)

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import visible
 
 SUFFIX = ".wav"
@@ -57,7 +58,8 @@ def _name(file: Path | bytes) -> str:
 
 def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
     """Sampling rate, and samples [T] or [T, number of channels], of a file with integers or floats."""
-    from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
+    with needs_extra("site", "reading a sound"):
+        from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
 
     try:
         with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata

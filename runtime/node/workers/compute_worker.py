@@ -110,7 +110,7 @@ class ComputeWorker:
     def is_quick(self, job: Job) -> bool:
         """Whether the job should run on the caller's thread: by the duration of earlier runs.
 
-        It never does on emulated tiers, nor with tensors of an unusual size, which may take any time.
+        It never does on emulated tiers, with a backend, or with tensors of an unusual size, which may take any time.
         """
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         first = rows[0]
@@ -118,7 +118,10 @@ class ComputeWorker:
             return False
         if self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
             return False
-        info = self._engines[first.model].manifest.variants[first.variant]
+        engine = self._engines[first.model]
+        if engine.backend is not None:
+            return False
+        info = engine.manifest.variants[first.variant]
         return not info.varying or all(row.payload.specs == info.cuts[first.start] for row in rows)
 
     def perform(self, job: Job) -> Done:
@@ -171,7 +174,9 @@ class ComputeWorker:
         outputs, exit, reference_s, unsure = self._run(first, inputs, fixed_fraction)
         if self._meter is not None and len(rows) == 1:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
-            self._meter.add(self._engines[first.model], first.variant, stages, decodings[0], is_alone=first.is_alone)
+            engine = self._engines[first.model]
+            is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
+            self._meter.add(engine, first.variant, stages, decodings[0], is_alone=first.is_alone, is_whole=is_whole)
         payloads = [
             self._pack_answer(row, exit, tensors) if exit is not None else self._passed_on(row, tensors)
             for row, tensors in zip(rows, outputs, strict=True)

@@ -1,6 +1,7 @@
 """The part of a node that knows its speed for each version of a model (runtime/inference/speed.py).
 
-A version is measured once when it appears.  From then on, requests tell the speed.  A node that has computed nothing for a while measures
+A version is measured when it appears, and when a backend or accelerator fails or returns.
+From then on, requests tell the speed.  A node that has computed nothing for a while measures
 again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
 """
 
@@ -46,6 +47,7 @@ class _Version:
     """Measurements of all variants and stages."""
     is_check: bool = False
     """Whether its next measurement is only one run."""
+    has_fallback: bool = False
 
 
 class _Measurement(NamedTuple):
@@ -96,13 +98,13 @@ class SpeedMeter:
         """A request begins.  That ends a repeated measurement, because each would slow the other down."""
         self._repeated.cancel()
 
-    def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool) -> None:
+    def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool, is_whole: bool = True) -> None:
         """As `SpeedEstimate.add`."""
         at_s = time.perf_counter()
         if stages.reference_s:
             self._computed_at_s = at_s
         if (version := self._versions.get(engine.manifest.version)) is not None:
-            version.estimate.add(variant, stages, decoding, at_s, is_alone=is_alone)
+            version.estimate.add(variant, stages, decoding, at_s, is_alone=is_alone, is_whole=is_whole)
 
     def measure_all(self) -> None:
         """Measure on the caller's thread, before the node serves."""
@@ -133,6 +135,8 @@ class SpeedMeter:
         engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
         self._versions = {name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()}
         for name, engine in engines.items():
+            if (has_fallback := bool(engine.fallback)) != self._versions[name].has_fallback:
+                self._versions[name] = _Version(engine, self._versions[name].estimate, has_fallback=has_fallback)
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
     def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:

@@ -61,7 +61,7 @@ class Scheduler:
             codec=decision.codec,
             slowdown=self._identity.slowdown,
             wants_objects=task.wants_objects,
-            has_waited=len(self._queue.running) >= self._identity.cores,
+            has_waited=len(self._queue.running) >= self._queue.num_workers,
         )
         self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
         return self._queue.offer(
@@ -106,7 +106,7 @@ class Scheduler:
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
-            if self._identity.cores > 1 and (self._started or self._queue.num_waiting):
+            if self._queue.num_workers > 1 and (self._started or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
             self._started[worker] = rows[0]
             return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
@@ -133,6 +133,10 @@ class Scheduler:
         """The node has these speeds for its models. Their mean is the pace while it has not computed lately."""
         if speeds and not self._identity.has_fixed_times:
             self.pace.assume(statistics.geometric_mean(speed.slowdown for speed in speeds))
+
+    def resize(self, num_workers: int) -> None:
+        """Use so many workers from now on. Running jobs go on."""
+        self._queue.num_workers = num_workers
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""
@@ -178,7 +182,7 @@ class Scheduler:
 
     def load_s(self, hosted: HostedModel, decision: Decision, at_s: float) -> float:
         """The seconds that a decision adds to the backlog of a busy node, at the pace of the latest computations."""
-        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / (self._identity.cores * self.batch_gain)
+        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / (self._queue.num_workers * self.batch_gain)
 
     def expected_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""

@@ -54,7 +54,7 @@ class TenantQueue:
         lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
         self._fair = FairQueue(lanes, tenancy.credit_s)
         self._order = count()
-        self._num_workers = num_workers
+        self.num_workers = num_workers
         self.running: dict[int, tuple[float, float]] = {}
         """Worker -> start and expected duration of its batch."""
         self._hold_until_s = math.inf
@@ -82,7 +82,7 @@ class TenantQueue:
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
-        if len(self.running) < self._num_workers and not self._fair.num_waiting:
+        if len(self.running) < self.num_workers and not self._fair.num_waiting:
             self._fair.rest()
         item = Waiting(
             job=job,
@@ -118,7 +118,7 @@ class TenantQueue:
         If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
         """
         self._hold_until_s = math.inf
-        if len(self.running) == self._num_workers:
+        if len(self.running) >= self.num_workers:
             return [], []
         late = self._drop_late(at_s)
         lead = self._fair.turn()
@@ -135,7 +135,7 @@ class TenantQueue:
     @property
     def may_start(self) -> bool:
         """Whether a worker is idle and a job waits; else `start_next` starts nothing."""
-        return len(self.running) < self._num_workers and self._fair.num_waiting > 0
+        return len(self.running) < self.num_workers and self._fair.num_waiting > 0
 
     @property
     def next_start_at_s(self) -> float:
@@ -240,7 +240,7 @@ class TenantQueue:
 
     def _wait_s(self, ahead_s: float, at_s: float) -> float:
         """The wait behind waiting jobs of this total duration: until the first worker is idle, and then for one worker's share of them."""
-        num_idle = self._num_workers - len(self.running)
+        num_idle = max(0, self.num_workers - len(self.running))
         num_waiting = self._fair.num_waiting
         if num_waiting < num_idle:
             return 0.0
@@ -252,7 +252,7 @@ class TenantQueue:
         if num_idle:  # jobs are about to start there
             rests_s.append(ahead_s / num_waiting)
             ahead_s -= num_idle * rests_s[-1]
-        return min(rests_s) + max(0.0, ahead_s) / self._num_workers
+        return min(rests_s) + max(0.0, ahead_s) / self.num_workers
 
     def _find_batched_share(self) -> float:
         """The time of the waiting jobs in batches, over their time one by one. Neighbours in a lane with the same key form a batch."""

@@ -6,20 +6,22 @@ of the raw bytes with zstd, 79 % instead of 62 % with lz4), because half of the 
 
 from __future__ import annotations
 
+import sys
 from typing import Protocol
 
 import lz4.block
 import msgspec
 import numpy as np
-import zstandard
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor
 from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader
 
-# General-purpose compressors
-
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 ZSTD_LEVEL = 1
 """The fastest of the regular levels. Level 3 is slower, and activations get no smaller (within 0.5 %)."""
 
@@ -44,17 +46,21 @@ class Zstd:
 
     def compress(self, data: Frame) -> bytes:
         """One frame."""
-        return zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(data)
+        return zstd.compress(data, ZSTD_LEVEL)
 
     def decompress(self, data: Frame, max_bytes: int) -> bytes:
-        """Check the announced size first, because the library allocates it regardless of any limit."""
+        """Check the announced size first, because the library allocates a window of that size."""
         try:
-            announced = zstandard.get_frame_parameters(data).content_size  # 2^64 - 1 if unknown
-            if announced > max_bytes:
+            announced = zstd.get_frame_info(data).decompressed_size
+            if announced is None or announced > max_bytes:
                 raise MalformedMessage(f"expected at most {max_bytes} bytes, the zstd frame announces {announced}")
-            return zstandard.ZstdDecompressor().decompress(data, allow_extra_data=False)
-        except zstandard.ZstdError as exc:
+            reader = zstd.ZstdDecompressor()
+            decoded = reader.decompress(data, announced + 1)
+        except zstd.ZstdError as exc:
             raise MalformedMessage(f"cannot decode the zstd frame of {len(data)} bytes: {exc}") from exc
+        if not reader.eof or reader.unused_data:
+            raise MalformedMessage(f"cannot decode {len(data)} bytes, which are not exactly one zstd frame")
+        return decoded
 
 
 class Lz4:

@@ -1,0 +1,247 @@
+"""A backend: an inference server that computes the whole model for a node.
+
+The node keeps its own session of the model. That gives the reference answers, and computes while the server is not in use.
+
+    not in use --- a check passes ------------------------> in use
+    in use ------- a request or a check fails, or is late --> not in use
+
+A check sends the probe, which is an input with known outputs, and the input of the latest request.
+Each new connection also begins with the probe, because it may lead to a server that has started with other weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http import HTTPStatus
+from typing import NamedTuple
+
+import numpy as np
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.inference.backend_client import BackendConnection, BackendError
+from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
+from drlctl.runtime.inference.providers import BACKEND, BackendConfig
+from drlctl.runtime.inference.sessions import Feed, ProviderSession
+
+log = logging.getLogger(__name__)
+
+CHECK_LIMIT_S = 3.0
+"""A check waits so much longer than the model's reference time."""
+LATE_FACTOR, STALL_S = 4.0, 0.25
+"""An answer is late after so many times the longest recent duration, plus a pause of the host."""
+MAX_WORKERS, LEAST_GAIN = 32, 1.2
+"""The node doubles its simultaneous requests while that raises the throughput by this factor."""
+MEASURING_S, MEASURING_PERIOD_S = 0.2, 600.0
+"""It tries each number for the first time. An idle node measures again after the second."""
+BAD_REQUEST = (400, 413, 415, 422, 500)
+"""Servers refuse an input or its encoding with these statuses."""
+
+
+class Concurrency(NamedTuple):
+    """The useful number of simultaneous requests, and the factor by which each is then slower than alone."""
+
+    num_workers: int = 1
+    slowdown: float = 1.0
+
+
+class _Probe(NamedTuple):
+    feed: Feed
+    outputs: list[np.ndarray]
+
+
+class BackendSession:
+    """The whole model on a server, with the methods of its `local` session. Any thread may call `run`, and one at a time `check`."""
+
+    def __init__(self, local: ProviderSession, manifest: Manifest, config: BackendConfig, example: Sequence[np.ndarray]) -> None:
+        self._local = local
+        self._manifest = manifest
+        self._config = config
+        self._url = config.find_url(manifest.model)
+        self._idle: deque[BackendConnection] = deque()
+        weakref.finalize(self, _close_all, self._idle)
+        self._durations_s: deque[float] = deque(maxlen=2 * MAX_WORKERS)
+        self._check_limit_s = CHECK_LIMIT_S + manifest.full_reference_s
+        self._measured_at_s = -math.inf
+        self._is_binary = False
+        self._probe: _Probe | None = None
+        self._latest: Feed | None = dict(zip(local.input_names, example, strict=True))
+        self.concurrency = Concurrency()
+        self.fallback = f"the server at {self._url} waits for a request whose answer can be compared"
+        """Why the server is not in use; empty while it is."""
+        self.check()
+
+    @property
+    def provider(self) -> str:
+        """The name of what computes now."""
+        return self._local.provider if self.fallback else BACKEND
+
+    def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
+        """As `ProviderSession.run`. An input that fails here too is no fault of the server."""
+        outputs = error = None
+        try:
+            outputs = None if self.fallback else self._ask(feed, self._find_limit_s(feed))
+        except BackendError as exc:
+            error = exc
+            if not exc.status:
+                self._fall_back(exc)
+        if outputs is None:
+            outputs = self._local.run(feed, frees_memory=frees_memory)
+        if error is not None and _are_finite(outputs):
+            self._fall_back(error)
+        self._latest = feed
+        return outputs
+
+    def check(self) -> None:
+        """Compare the server with the local session, and use it from now on if it agrees."""
+        self._local.check()
+        latest = self._compute_latest()
+        self._probe = self._probe or latest
+        if self._probe is None:
+            return
+        is_new = bool(self.fallback)
+        try:
+            if is_new:
+                self._negotiate(self._probe)
+            for probe in filter(None, (self._probe, latest)):
+                if (outputs := self._ask(probe.feed, self._check_limit_s)) is not None:
+                    self._compare(outputs, probe)
+            if is_new or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
+                self.concurrency = self._measure_concurrency(self._probe.feed)
+                self._measured_at_s = time.monotonic()
+        except BackendError as exc:
+            self._fall_back(exc)
+            return
+        if is_new:
+            log.warning("the server at %s computes the model, %d at a time", self._url, self.concurrency.num_workers)
+            self.fallback = ""
+
+    def _compute_latest(self) -> _Probe | None:
+        """The reference for the latest input, if it tells anything. A detector that finds nothing agrees with any other."""
+        feed, self._latest = self._latest, None
+        if feed is None or not _are_finite(list(feed.values())):
+            return None
+        try:
+            outputs = self._local.run(feed)
+        except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error
+            log.debug("%s has no reference answer: %s", self._manifest.model, exc)
+            return None
+        return _Probe(feed, outputs) if _are_finite(outputs) and any(map(np.any, outputs)) else None
+
+    def _negotiate(self, probe: _Probe) -> None:
+        """Try binary tensors, which some servers take without saying so."""
+        _close_all(self._idle)
+        self._is_binary = all(tensor.dtype != TEXT for tensor in (*self._manifest.own_inputs, *self._manifest.own_outputs))
+        try:
+            self._ask(probe.feed, self._check_limit_s)
+        except BackendError as exc:
+            if exc.status not in BAD_REQUEST:
+                raise
+            self._is_binary = False
+
+    def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
+        """An input on which the server is wrong becomes the probe, so that the server must get it right to return."""
+        difference = difference_of(outputs, probe.outputs)
+        if difference.relative > TOLERANCE:
+            self._probe = probe
+            raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
+
+    def _fall_back(self, error: BackendError) -> None:
+        reason = f"the server at {self._url} is not used, because {error}"
+        if reason != self.fallback:
+            log.warning("%s", reason)
+        self.fallback = reason
+
+    def _find_limit_s(self, feed: Feed) -> float:
+        assert self._probe is not None
+        size_factor = sum(tensor.size for tensor in feed.values()) / max(1, sum(tensor.size for tensor in self._probe.feed.values()))
+        return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * max(1.0, size_factor)
+
+    def _ask(self, feed: Feed, limit_s: float) -> list[np.ndarray] | None:
+        """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
+        assert self._probe is not None
+        is_usual = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
+        if not self._is_binary and not _are_finite(list(feed.values())):
+            return None
+        try:
+            outputs = self._send(feed, self._probe, limit_s)
+        except BackendError as exc:
+            if exc.status in BAD_REQUEST and not is_usual:
+                return None
+            raise
+        if self._describe(outputs, is_usual) != self._describe(self._probe.outputs, is_usual) or not _are_finite(outputs):
+            raise BackendError("its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK)
+        return outputs
+
+    def _describe(self, outputs: list[np.ndarray], is_usual: bool) -> list[object]:
+        """What the outputs of all inputs have in common, or those of all inputs with the probe's shape."""
+        has_fixed_shapes = is_usual and not self._manifest.variants[self._manifest.full_variant].varying
+        as_declared = [own.allows(tensor.shape) for own, tensor in zip(self._manifest.own_outputs, outputs, strict=False)]
+        return [as_declared, [(tensor.dtype, tensor.shape if has_fixed_shapes else tensor.ndim) for tensor in outputs]]
+
+    def _send(self, feed: Feed, probe: _Probe, limit_s: float) -> list[np.ndarray]:
+        """Use an idle connection, or a new one if there is none or the server has closed it."""
+        try:
+            with suppress(IndexError):
+                return self._infer(self._idle.pop(), feed, limit_s, keeps=True)
+        except BackendError as exc:
+            if not isinstance(exc.__cause__, OSError) or isinstance(exc.__cause__, TimeoutError):
+                raise
+        connection = BackendConnection(self._url, self._config)
+        try:
+            self._compare(self._infer(connection, probe.feed, limit_s, keeps=False), probe)
+        except BackendError:
+            connection.close()
+            raise
+        return self._infer(connection, feed, limit_s, keeps=True)
+
+    def _infer(self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps: bool) -> list[np.ndarray]:
+        began_at_s = time.perf_counter()
+        inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
+        outputs = connection.infer(inputs, limit_s, is_binary=self._is_binary)
+        self._durations_s.append(time.perf_counter() - began_at_s)
+        if keeps:
+            self._idle.append(connection)
+        names = self._manifest.output_names
+        return [outputs[name] for name in names] if outputs.keys() >= set(names) else list(outputs.values())
+
+    def _measure_concurrency(self, feed: Feed) -> Concurrency:
+        best = Concurrency()
+        alone_s = self._time_requests(feed, 1)
+        with suppress(BackendError):  # the server may limit its clients
+            while best.num_workers < MAX_WORKERS:
+                slowdown = self._time_requests(feed, 2 * best.num_workers) / alone_s
+                if 2 * best.slowdown / slowdown < LEAST_GAIN:
+                    break
+                best = Concurrency(2 * best.num_workers, max(1.0, slowdown))
+        return best
+
+    def _time_requests(self, feed: Feed, num_workers: int) -> float:
+        """The mean seconds of a request, without each worker's first, which may open a connection."""
+
+        def repeat(_: int) -> float:
+            ended_at_s: list[float] = []
+            while len(ended_at_s) < 3 or ended_at_s[-1] - ended_at_s[0] < MEASURING_S:
+                self._ask(feed, self._check_limit_s)
+                ended_at_s.append(time.perf_counter())
+            return float(np.diff(ended_at_s).mean())
+
+        with ThreadPoolExecutor(num_workers) as pool:
+            return sum(pool.map(repeat, range(num_workers))) / num_workers
+
+
+def _are_finite(tensors: Sequence[np.ndarray]) -> bool:
+    return all(tensor.dtype.kind != "f" or np.isfinite(tensor).all() for tensor in tensors)
+
+
+def _close_all(connections: deque[BackendConnection]) -> None:
+    with suppress(IndexError):
+        while True:
+            connections.pop().close()

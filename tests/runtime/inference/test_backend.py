@@ -1,0 +1,238 @@
+"""An engine with a backend whose faults the tests choose.  tests/test_backends.py has real Triton."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference import backend
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.providers import BackendConfig
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.site.certificate import ensure_certificate
+from tests.runtime.models.onnx_files import arrays, write
+
+pytestmark = pytest.mark.slow
+X = np.float32([[11, 12, 13]])
+MARK = np.float32(1.00001)
+"""The server's answers differ by this factor, which is within the tolerance and shows who has computed."""
+
+
+def encode(values: np.ndarray, **changes: Any) -> bytes:
+    return json.dumps({"outputs": [{"name": "y", "datatype": "FP32", "shape": values.shape, "data": values.tolist()} | changes]}).encode()
+
+
+class Server(ThreadingHTTPServer):
+    """Computes relu(x - 10), and takes only JSON with one row."""
+
+    reply: Callable[[np.ndarray], bytes | int] = staticmethod(encode)
+    token = ""
+    generation = 0
+    """A connection of an earlier generation is closed, as after a restart."""
+
+    def handle_error(self, *_: Any) -> None:
+        """Clients hang up on purpose."""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    server: Server
+
+    def setup(self) -> None:
+        super().setup()
+        self.generation = self.server.generation
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if self.generation != self.server.generation:
+            raise ConnectionError
+        reply = self.answer(body)
+        if isinstance(reply, int):
+            self.send_error(reply)
+            return
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(reply)))
+        self.end_headers()
+        self.wfile.write(reply)
+
+    def answer(self, body: bytes) -> bytes | int:
+        if self.server.token and self.headers["Authorization"] != f"Bearer {self.server.token}":
+            return 401
+        if self.path != "/v2/models/net/infer":
+            return 404
+        if self.headers["Content-Type"] != "application/json" or (given := json.loads(body)["inputs"][0])["shape"] != [1, 3]:
+            return 400
+        return self.server.reply(MARK * np.maximum(np.float32([given["data"]]) - 10, 0))
+
+
+@contextmanager
+def serve(tls: ssl.SSLContext | None = None) -> Iterator[Server]:
+    with Server(("127.0.0.1", 0), Handler) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True) if tls else server.socket
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Like a detector, it finds nothing in random inputs."""
+    folder = tmp_path_factory.mktemp("model")
+    file = write(folder, "(float[N,3] x) => (float[N,3] y) { less = Sub(x, ten)  y = Relu(less) }", ten=np.float32(10))
+    examples = arrays(folder, x=np.arange(60, dtype=np.float32).reshape(20, 3))
+    return build_spec(add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), folder)
+
+
+@pytest.fixture(autouse=True)
+def _measure_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "MEASURING_S", 0.0)
+    monkeypatch.setattr(backend, "STALL_S", 3.0)
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    with serve() as started:
+        yield started
+
+
+@pytest.fixture
+def engine(model: Path, server: Server) -> Engine:
+    engine = Engine(model, backend=BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"}))
+    assert not is_remote(engine), "an empty answer proves nothing"
+    engine.check()
+    assert is_remote(engine), engine.fallback
+    return engine
+
+
+def run(engine: Engine, x: np.ndarray) -> np.ndarray:
+    return engine.run("fp32", *engine.manifest.largest_segment("edge"), [x])[0]
+
+
+def is_remote(engine: Engine, x: np.ndarray = X) -> bool:
+    """Whether the server has answered.  The answer must be right in any case."""
+    y = run(engine, x)
+    np.testing.assert_allclose(y, x - 10, rtol=1e-4)
+    return not np.array_equal(y, x - 10, equal_nan=True)
+
+
+FAULTS = {
+    "scaling from zero": lambda y: 503,
+    "error": lambda y: 500,
+    "redirect": lambda y: 307,
+    "a page": lambda y: b"<html>",
+    "no outputs": lambda y: b'{"outputs": []}',
+    "NaN": lambda y: encode(y, data=[None] * 3),
+    "shape": lambda y: encode(y.ravel()),
+    "fewer columns": lambda y: encode(y[:, :2]),
+    "huge shape": lambda y: encode(y, shape=[10**15]),
+    "type": lambda y: encode(y, datatype="FP64"),
+    "unknown type": lambda y: encode(y, datatype="object"),
+    "missing bytes": lambda y: encode(y, parameters={"binary_data_size": 12}),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_node_computes_while_the_server_fails(engine: Engine, server: Server, fault: str) -> None:
+    server.reply = FAULTS[fault]
+    assert not is_remote(engine)
+    assert "is not used, because it" in engine.fallback
+    engine.check()
+    assert (engine.providers(), engine.concurrency) == ({"fp32": ("cpu",)}, None)
+    server.reply = encode
+    engine.check()
+    assert is_remote(engine)
+    assert not engine.fallback
+
+
+def test_a_request_does_not_wait_for_a_frozen_server(engine: Engine, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "STALL_S", 0.0)
+    thawed = threading.Event()
+    server.reply = lambda y: thawed.wait() and encode(y)
+    assert not is_remote(engine)
+    assert "does not answer in time" in engine.fallback
+    thawed.set()
+
+
+@pytest.mark.parametrize("factor", [1.0, 1.01])
+def test_a_server_that_has_started_again_is_compared_before_the_next_request(engine: Engine, server: Server, factor: float) -> None:
+    server.generation += 1
+    server.reply = lambda y: encode(factor * y)
+    assert is_remote(engine) == (factor == 1)
+
+
+def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right(engine: Engine, server: Server) -> None:
+    server.reply = lambda y: encode(np.minimum(y, 6))
+    run(engine, 2 * X)
+    for _ in range(3):
+        engine.check()
+        assert not is_remote(engine)
+    assert "its answers differ" in engine.fallback
+    server.reply = encode
+    engine.check()
+    assert is_remote(engine)
+
+
+@pytest.mark.parametrize("x", [np.tile(X, (2, 1)), X * np.inf])
+def test_an_input_that_the_server_does_not_take_is_not_its_fault(engine: Engine, x: np.ndarray) -> None:
+    assert not is_remote(engine, x)
+    engine.check()
+    assert is_remote(engine)
+
+
+@pytest.mark.parametrize(("num_instances", "expected"), [(1, (1, 1.0)), (4, (4, 1.0)), (6, (8, 8 / 6)), (500, (32, 1.0))])
+def test_concurrency_rises_while_the_throughput_does(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, num_instances: int, expected: tuple[int, float]
+) -> None:
+    monkeypatch.setattr(backend, "MEASURING_PERIOD_S", 0.0)
+    monkeypatch.setattr(engine.backend, "_time_requests", lambda _, num_workers: 0.01 * max(1, num_workers / num_instances))
+    engine.check()
+    engine.check()
+    assert engine.concurrency == pytest.approx(expected)
+
+
+def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tmp_path: Path) -> None:
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(ensure_certificate(tmp_path, []))
+    token = tmp_path / "token"
+    token.write_text("old\n")
+    with serve(tls) as server:
+        server.token = "new"
+        urls = {"net": f"https://127.0.0.1:{server.server_port}/v2/models/net"}
+        for ca_file, reason in (("", "certificate verify failed"), (str(tmp_path / "http.crt"), "answers 401")):
+            engine = Engine(model, backend=BackendConfig(urls=urls, token_file=str(token), ca_file=ca_file))
+            run(engine, X)
+            engine.check()
+            assert reason in engine.fallback
+        token.write_text("new\n")
+        engine.check()
+        assert is_remote(engine)
+
+
+@pytest.mark.parametrize(
+    ("tier", "url", "text"),
+    [
+        ("edge", "gpu:8000", "expected a backend"),
+        ("edge", "https://me:secret@gpu", "expected a backend"),
+        ("edge", "http://gpu", "needs https"),
+        ("device", "https://gpu", "on its own host"),
+    ],
+)
+def test_unsafe_backends_are_refused(tier: Any, url: str, text: str) -> None:
+    with pytest.raises(InvalidConfig, match=text):
+        NodeConfig(name="node", tier=tier, backend=BackendConfig(urls={"": url}, token_file="token"))
