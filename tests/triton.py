@@ -71,7 +71,7 @@ def start_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
         "--allow-metrics=false",
     ]
     environment = {
-        "PYTHONHOME": sys.base_prefix,
+        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",  # Triton takes the library of the first python3
         "PYTHONPATH": str(PACKAGES),
         "LD_LIBRARY_PATH": f"{sysconfig.get_config_var('LIBDIR')}:{PACKAGES / 'nvidia_pytriton.libs'}",
     }

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from pathlib import Path
+
+# The Python in Triton ignores this variable.  With another numpy than its own, all outputs are empty.
+sys.path.insert(0, os.environ["PYTHONPATH"])
 
 import onnxruntime
 import triton_python_backend_utils as triton
