@@ -15,7 +15,18 @@ from drlctl.runtime.host.keep_awake import NOTICE, kept_awake
 
 USUAL = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
-HELPERS = ("drives", "echo", "flower_job", "in_process", "network", "peer_programs", "speech_network", "untouched", "wire")
+HELPERS = (
+    "backend_servers",
+    "drives",
+    "echo",
+    "flower_job",
+    "in_process",
+    "network",
+    "peer_programs",
+    "speech_network",
+    "untouched",
+    "wire",
+)
 
 
 def descriptions() -> dict[str, str]:

@@ -83,6 +83,7 @@ class WithoutPrices:
     """A policy that does not see the prices of goals.  Its device still stops when a budget is used up."""
 
     def __init__(self, policy: BatchPolicy) -> None:
+        self.name = policy.name
         self.decisions = policy.decisions
         self._policy = policy
 

@@ -46,5 +46,7 @@ def _name(names: str) -> str:
     if not names.startswith("-"):
         return names.split(maxsplit=1)[0].strip("[]{}").upper()
     options = re.findall(r"(?<!\S)--?[a-z][a-z-]*", names)
-    kind = names.partition(options[-1])[2].strip(" <>[]")
+    kind = names.partition(options[-1])[2].strip(" <>")
+    if kind.startswith("[") and kind.endswith("]"):
+        kind = kind[1:-1]
     return f"{', '.join(options)} {kind if re.search('[|=:]', kind) else 'VALUE' if kind else ''}".strip()

@@ -39,8 +39,8 @@ LATE_FACTOR, STALL_S = 4.0, 0.25
 """An answer is late after so many times the longest recent duration, plus a pause of the host."""
 MAX_WORKERS, LEAST_GAIN = 32, 1.2
 """The node doubles its simultaneous requests while that raises the throughput by this factor."""
-MEASURING_S, MEASURING_PERIOD_S = 0.2, 600.0
-"""It tries each number for the first time. An idle node measures again after the second."""
+MEASURING_S, MEASURING_PERIOD_S = 0.5, 600.0
+"""How long it tries each number, and how often an idle node measures again."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
 """Servers refuse an input or its encoding with these statuses."""
 
@@ -224,14 +224,14 @@ class BackendSession:
         return best
 
     def _time_requests(self, feed: Feed, num_workers: int) -> float:
-        """The mean seconds of a request, without each worker's first, which may open a connection."""
+        """The median seconds of a request, without each worker's first, which may open a connection."""
 
         def repeat(_: int) -> float:
             ended_at_s: list[float] = []
-            while len(ended_at_s) < 3 or ended_at_s[-1] - ended_at_s[0] < MEASURING_S:
+            while len(ended_at_s) < 4 or ended_at_s[-1] - ended_at_s[0] < MEASURING_S:
                 self._ask(feed, self._check_limit_s)
                 ended_at_s.append(time.perf_counter())
-            return float(np.diff(ended_at_s).mean())
+            return float(np.median(np.diff(ended_at_s)))
 
         with ThreadPoolExecutor(num_workers) as pool:
             return sum(pool.map(repeat, range(num_workers))) / num_workers

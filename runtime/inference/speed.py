@@ -69,7 +69,8 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     )
     if (concurrency := engine.concurrency) is None:
         return speed
-    parts_factor = limit_slowdown(in_stages.get(full, alone[full]) / alone[full])
+    # If parts seemed faster than a backend that is still warming up, no request would ever correct its speed.
+    parts_factor = limit_slowdown(max(1.0, in_stages.get(full, 0.0) / alone[full]))
     return replace(speed, speedup=concurrency.slowdown, parts_factor=parts_factor)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gzip
 import importlib
 import json
 import re
@@ -23,6 +24,7 @@ from benchmarks.in_process import Federated
 from benchmarks.network import why_impossible
 from drlctl.cli import app
 from drlctl.envs.make import resolve
+from drlctl.envs.pairing import Pair
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
@@ -46,7 +48,20 @@ RUN_ELSEWHERE = {
     "replay": "benchmarks/test_replay.py",
     "train_generalist": "agents/heuristics/test_generalist.py",
 }
-ONLY_STARTED = ("exact_answers", "fit_speakers", "joining", "links", "loadgen", "peers", "real_models", "releases", "shops", "two_models")
+ONLY_STARTED = (
+    "backends",
+    "exact_answers",
+    "fit_speakers",
+    "joining",
+    "links",
+    "live_goals",
+    "loadgen",
+    "peers",
+    "real_models",
+    "releases",
+    "shops",
+    "two_models",
+)
 """These need downloads, other makers' programs or root, and take minutes at any size."""
 OTHER_PROGRAMS = ("--data-binary", "--file", "--fixed-strings", "--null", "--only-matching", "--recursive", "--text")
 """The options that they give to curl and grep."""
@@ -140,10 +155,19 @@ def test_fleets(run: Run) -> None:
     assert "generalist" in run("fleets tiny.toml --devices 2 --episodes 2")
 
 
-def test_generalist(run: Run) -> None:
-    Path("net.csv").write_text("tier,block,seconds,bytes\n,0,,1000\ndevice,1,0.1,8\nedge,1,0.02,8\n")
-    Path("traces.jsonl").write_text(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}))
-    assert "| mean |" in run("generalist net.csv traces.jsonl", SCENARIOS=("tiny.toml",), NUM_EPISODES=4)
+@pytest.fixture
+def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
+    """Writes a trace into the current folder, and replaces `load_worlds`."""
+    Path("traces.jsonl.gz").write_bytes(gzip.compress(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}).encode()))
+    return lambda _: {"tiny": Pair(*resolve("tiny.toml", None))}
+
+
+def test_generalist(run: Run, tiny_worlds: object) -> None:
+    assert "| tiny | usual | 1 |" in run("generalist . . --objectives usual --devices 1", load_worlds=tiny_worlds, NUM_CAMERAS=4)
+
+
+def test_goals(run: Run, tiny_worlds: object) -> None:
+    assert "| best weights |" in run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, SHARES={"energy_joules": 0.7})
 
 
 def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

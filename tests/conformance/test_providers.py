@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import onnxruntime as ort
@@ -100,6 +101,34 @@ def test_a_provider_that_fails_is_replaced(
     assert engine.providers() == {"fp32": (CPU,)}
     (record,) = caplog.records
     assert f"{provider} failed, cpu replaces it: the device was lost" in record.getMessage()
+
+
+def test_a_provider_that_works_again_returns(
+    provider: str, digits_model: Path, images: np.ndarray, fail: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It fails while it loads, and later during a request."""
+    engine = Engine(digits_model, providers=(provider,))
+    for _ in range(2):
+        fail(provider)
+        engine.run("fp32", 0, 7, 2, [images[0]])
+        engine.check()
+        assert engine.fallback == f"cpu computes in place of {provider}: the device was lost"
+        monkeypatch.undo()
+        engine.check()
+        assert (engine.fallback, engine.providers()) == ("", {"fp32": (provider,)})
+
+
+def test_an_uncut_request_to_a_large_model_is_one_run(
+    provider: str, digits_model: Path, images: np.ndarray, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for limit in ("SMALL_WEIGHTS_BYTES", "LARGE_WEIGHTS_BYTES"):
+        monkeypatch.setattr(f"drlctl.runtime.artifacts.manifest.{limit}", 0)
+    for name, num_runs in ((provider, 1), (CPU, 7)):
+        engine = Engine(digits_model, providers=(name,))
+        engine.load("fp32", 0, 7, 2)
+        with mock.patch.object(ort.InferenceSession, "run", autospec=True, side_effect=ort.InferenceSession.run) as run:
+            engine.run("fp32", 0, 7, 2, [images[0]])
+        assert run.call_count == num_runs
 
 
 def test_inputs_that_fail_everywhere_replace_nothing(

@@ -1,4 +1,4 @@
-"""What works after a plain `pip install`, without the extra `train` and with an empty cache."""
+"""What works after `pip install '.[site]'`, without the extra `train` and with an empty cache."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from drlctl import Client
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
 from drlctl.runtime.errors import MissingExtra
 from tests.drlctl.processes import ENVIRONMENT, run_cli, up
+from tests.drlctl.site.test_site import environment, free_address, running
 from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
@@ -62,6 +63,28 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     with up(tmp_path, "calm", "--model", "net"):
         answer = json.loads(output("infer", f"{pictures}/red/0.png", "--deadline", "30", "--json"))
     assert (answer["answer"], answer["answered_by"]) == ("red", "net")
+
+
+@pytest.mark.live
+def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
+    file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}", order=EYE[::-1])
+    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
+    output("models", "add", str(file), "--data", pictures)
+    own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+    with running(tmp_path / "edge", "init", "net", *own) as init:
+        token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
+        (tmp_path / "site" / "sitecustomize.py").write_text(SITE.replace('"torch",', '"torch", "onnx", "scipy", "numba", "matplotlib",'))
+        assert "needs the extra site" in run_cli("models", "add", str(file)).stderr
+        with running(tmp_path / "pi", "join", token, "--name", "pi", "--listen", free_address(), "--http", "127.0.0.1:0") as device:
+            assert "ready" in device.stdout.readline(), (tmp_path / "pi" / "log").read_text()
+            for command, text in (
+                (("infer", f"{pictures}/red/0.png", "--deadline", "30"), "red"),
+                (("status",), "pi"),
+                (("doctor",), "site"),
+            ):
+                done = run_cli(*command, env=environment(tmp_path / "pi"))
+                assert text in done.stdout, done.stderr
 
 
 @pytest.mark.live

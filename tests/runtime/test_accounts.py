@@ -45,12 +45,12 @@ def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None
 
 def test_a_goal_is_at_risk_then_out_of_reach_and_met_again() -> None:
     balance, states = open_accounts(in_time=0.9), []
-    for number, is_missed in ((1000, False), (20, True), (100, True), (1000, False)):
+    for number, is_missed in ((1000, False), (20, True), (200, True), (400, False), (1000, False)):
         for _ in range(number):
             accounts.count_request(balance, is_missed)
         (view,) = accounts.view_goals(balance)
         states.append((view.state, round(view.price)))
-    assert states == [("met", 0), ("at risk", 78), ("out of reach", 99), ("met", 0)]
+    assert states == [("met", 0), ("at risk", 78), ("out of reach", 99), ("out of reach", 0), ("met", 0)]
 
 
 def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:

@@ -43,6 +43,8 @@ PAUSE_ANSWERS = 1000
 """A choice that has failed is tried again after so many answers.  If it was in use, the goal is at risk until then."""
 LOW_DEBT = 0.25
 """With more debt, audits stay on the device to save traffic, or only urgent ones run to save energy."""
+MAX_VERSIONS = 32
+"""The ledger keeps the audits of so many versions, which were used last."""
 DEADLINE_S = 30.0
 EXACT = ""
 
@@ -88,7 +90,11 @@ class Auditor:
         return self._is_suspicious or self._num_unchecked >= URGENT_AFTER
 
     def _find_tally(self, hosted: HostedModel, choice: str) -> Tally:
-        return self._ledger.tallies.setdefault(hosted.version, {}).setdefault(choice, Tally())
+        tallies = self._ledger.tallies
+        tallies[hosted.version] = tallies.pop(hosted.version, {})
+        if len(tallies) > MAX_VERSIONS:
+            del tallies[next(iter(tallies))]
+        return tallies[hosted.version].setdefault(choice, Tally())
 
     def find_allowance(self, hosted: HostedModel) -> Allowance:
         """The owner's allowance, with what the audits of this model have shown."""

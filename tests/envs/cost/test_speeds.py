@@ -27,14 +27,15 @@ def test_each_stage_has_its_own_speed_and_a_head_that_of_its_stage() -> None:
 
 
 @pytest.mark.parametrize("tier", TIERS)
-def test_a_policy_for_other_machines_predicts_as_the_profile_of_these(tier: Tier) -> None:
+@pytest.mark.parametrize("speed", [UNEVEN, replace(UNEVEN, parts_factor=20.0)])
+def test_a_policy_for_other_machines_predicts_as_the_profile_of_these(tier: Tier, speed: Speed) -> None:
     exit_taken = {"validation": "01" * (NUM_UNKNOWN_ANSWERS // 2)}
     reference = replace(REFERENCE, variants={"fp32": replace(REFERENCE.variants["fp32"], exit_taken=exit_taken)})
     scenario = replace(SCENARIO, techniques=Techniques(early_exit=True))
     other = TierSpeed(Speed((("fp32", 3.0),), stage_percents=(("fp32", (10, 40, 250)),)))
     trained = build_cost_model(profile_at_speeds(reference, dict.fromkeys(TIERS, other)), scenario)
-    fitted = at_speeds(trained, {tier: TierSpeed(UNEVEN)})
-    expected = build_cost_model(profile_at_speeds(reference, {tier: TierSpeed(UNEVEN)}), scenario)
+    fitted = at_speeds(trained, {tier: TierSpeed(speed)})
+    expected = build_cost_model(profile_at_speeds(reference, {tier: TierSpeed(speed)}), scenario)
     assert getattr(fitted, f"{tier}_s") == pytest.approx(getattr(expected, f"{tier}_s"))
 
 
@@ -49,3 +50,11 @@ def test_the_stages_of_another_model_do_not_count() -> None:
     assert UNEVEN.list_stage_slowdowns("fp32", 4) == [10.0] * 4
     with pytest.raises(InvalidProfile, match="reference_s"):
         replace(build_cost_model(REFERENCE, SCENARIO), reference_s=(("fp32", (1.0,)),))
+
+
+def test_a_backend_speeds_up_only_the_whole_model() -> None:
+    model = build_cost_model(REFERENCE, SCENARIO)
+    fitted = at_speeds(model, {"edge": TierSpeed(Speed((("fp32", 0.1),), parts_factor=10.0))})
+    factors = [0.1 if decision.cuts == (0, 3) else 1.0 for decision in model.decisions]
+    assert 0.1 in factors
+    assert fitted.edge_s == pytest.approx([factor * time_s for factor, time_s in zip(factors, model.edge_s, strict=True)])
