@@ -182,11 +182,12 @@ class Frame(NamedTuple):
         placed = self.place(width, height)
         return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
 
-    def to_picture(self, corners: np.ndarray, width: int, height: int) -> np.ndarray:
-        """Corners x1, y1, x2, y2 in the frame, [N, 4] -> the same in the picture of this size, and within it."""
+    def to_picture(self, corners: np.ndarray, width: int, height: int, *, clip: bool = True) -> np.ndarray:
+        """Corners x1, y1, x2, y2 in the frame, [N, 4] -> the same in the picture of this size."""
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
-        return np.clip((corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2), 0, sides)
+        moved: np.ndarray = (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
+        return np.clip(moved, 0, sides) if clip else moved
 
     def fit(self, picture: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
         """The picture, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the picture's present size.

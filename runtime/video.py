@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import queue
 import re
+import tempfile
 import threading
 import time
-from collections.abc import Generator
-from contextlib import closing, suppress
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
 
 import numpy as np
 
@@ -20,14 +24,20 @@ from drlctl.runtime.pictures import MAX_PIXELS
 
 if TYPE_CHECKING:
     import av
+    from av.container import InputContainer
 
-SUFFIXES = frozenset({".avi", ".flv", ".h264", ".h265", ".m4v", ".mjpeg", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".ts", ".webm"})
+SUFFIXES = frozenset({
+    ".264", ".265", ".3gp", ".asf", ".avi", ".dav", ".dv", ".flv", ".h264", ".h265", ".hevc", ".m2ts", ".m4v", ".mjpeg", ".mkv", ".mov",
+    ".mp4", ".mpeg", ".mpg", ".mts", ".ogv", ".ts", ".webm", ".wmv",
+})  # fmt: skip
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
 """The pauses between attempts to open it again double from the first to the longest."""
+TRIAL_S, RECORDED_S, TRIAL_BYTES = 1.0, 20.0, 64 << 20
+"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or brings this much video."""
 
-_FILE_FORMATS = "avi,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts"
+_FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
 """FFmpeg's names.  Playlists are left out, because they can name any other file."""
 _NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
 _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
@@ -43,16 +53,13 @@ class VideoFrame(NamedTuple):
     """Time since the start of the file, or since the first frame of a live source."""
     pixels: np.ndarray
     """uint8 [height, width, 3], red first."""
-
-
-def is_live(source: str) -> bool:
-    """Whether the source is the address of a stream, or a camera of Linux such as /dev/video0."""
-    return _is_stream(source) or _is_camera(source)
+    is_live: bool = False
+    """Whether it comes from a camera or a stream, and not from a recording."""
 
 
 def is_video(source: str) -> bool:
-    """Whether the source is live, or a file with the suffix of a video."""
-    return is_live(source) or Path(source).suffix.lower() in SUFFIXES
+    """Whether the source is an address, a camera of Linux such as /dev/video0, or a file with the suffix of a video."""
+    return _is_stream(source) or _is_camera(source) or Path(source).suffix.lower() in SUFFIXES
 
 
 def without_password(source: str) -> str:
@@ -70,40 +77,52 @@ def read_frames(source: str) -> Generator[VideoFrame]:
         import av
 
     name = without_password(source)
-    address, kind, options = _how_to_open(source)
     number = 0
     try:
-        with av.open(address, format=kind, options=options, timeout=SILENCE_S, metadata_errors="replace") as container:
-            if not container.streams.video:
+        with ExitStack() as stack:
+            container = _open(source, stack)
+            track = container.streams.best("video")
+            if not isinstance(track, av.VideoStream):
                 raise InvalidDataset(f"{name} has no video track")
-            track = container.streams.video[0]
             if track.codec_context is None:
                 raise InvalidDataset(f"{name} has a video track of an unknown codec")
             track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
+            is_live, packets = _read_packets(source, container, track)
             first_s = None
-            for packet in container.demux(track):
+            for packet in packets:
                 try:
-                    frames = packet.decode()
-                except av.InvalidDataError:
-                    if not is_live(source):
-                        raise
-                    continue  # a stream recovers at its next key frame
+                    frames = track.decode(packet)
+                except av.FFmpegError:  # the picture recovers at the next key frame
+                    log_state("a damaged packet of the video is skipped", {"source": name, "frame": number}, "warning")
+                    continue
                 for frame in frames:
                     at_s = frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
                     first_s = at_s if first_s is None else first_s
-                    yield VideoFrame(number, at_s - first_s, _upright(frame))
+                    yield VideoFrame(number, at_s - first_s, _show(frame, float(track.sample_aspect_ratio or 1)), is_live)
                     number += 1
-    except av.FFmpegError as exc:  # its own text has the password
+    except (av.FFmpegError, OSError) as exc:  # its own text has the password
         raise InvalidDataset(f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}") from None
     if not number:
         raise InvalidDataset(f"{name} has no frame that can be decoded")
 
 
-def newest_frames(source: str) -> Generator[VideoFrame]:
-    """The frames of a live source, without end.  While the caller is busy, each new frame replaces the one before.
+def follow_frames(source: str) -> Generator[VideoFrame]:
+    """Every frame of a recording once, or the newest frames of a live source without end.
 
-    A source that is lost is opened again.  Raises like `read_frames` if not even the first frame can be read.
+    A live source that is lost is opened again.  Raises like `read_frames`; for a live source, only before its first frame.
     """
+    frames = read_frames(source)
+    first = next(frames)
+    if first.is_live:
+        yield from _keep_newest(source, first, frames)
+        return
+    with closing(frames):
+        yield first
+        yield from frames
+
+
+def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) -> Generator[VideoFrame]:
+    """Read in a thread.  While the caller is busy, each new frame replaces the one before."""
     newest: queue.Queue[VideoFrame | Exception] = queue.Queue(1)
     stopping = threading.Event()
 
@@ -114,7 +133,7 @@ def newest_frames(source: str) -> Generator[VideoFrame]:
 
     def keep_reading() -> None:
         try:
-            with closing(_reconnecting(source, stopping)) as frames:
+            with closing(_reconnecting(source, rest, stopping)) as frames:
                 for frame in frames:
                     replace(frame)
         except Exception as exc:  # noqa: BLE001  # the caller gets it
@@ -123,6 +142,7 @@ def newest_frames(source: str) -> Generator[VideoFrame]:
     reader = threading.Thread(target=keep_reading, name="video", daemon=True)
     reader.start()
     try:
+        yield first
         while not isinstance(item := newest.get(), Exception):
             yield item
         raise item
@@ -131,40 +151,39 @@ def newest_frames(source: str) -> Generator[VideoFrame]:
         reader.join(FIRST_PAUSE_S * 4)  # a silent source would hold it for SILENCE_S
 
 
-def _reconnecting(source: str, stopping: threading.Event) -> Generator[VideoFrame]:
-    """The frames of one connection after the other, with numbers and times that go on."""
+def _reconnecting(source: str, frames: Generator[VideoFrame], stopping: threading.Event) -> Generator[VideoFrame]:
+    """The frames after the first, and those of further connections, with numbers and times that go on."""
     details = {"source": without_password(source)}
-    number = 0
-    first_s = 0.0
+    number = 1
+    first_s = time.monotonic()
     pause_s = 0.0
     while not stopping.wait(pause_s):
         reason = "it has ended"
         try:
-            with closing(read_frames(source)) as frames:
+            with closing(frames):
                 for frame in frames:
                     if stopping.is_set():
                         return
                     if pause_s:
                         log_state("the video source is back", details)
                         pause_s = 0.0
-                    first_s = first_s or time.monotonic()
-                    yield VideoFrame(number, time.monotonic() - first_s, frame.pixels)
+                    yield frame._replace(number=number, at_s=time.monotonic() - first_s)
                     number += 1
         except InvalidDataset as exc:
-            if not number:
-                raise
             reason = str(exc)
         if not pause_s:
             log_state("the video source is lost; trying again", details | {"reason": reason}, "warning")
         pause_s = min(max(2 * pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
+        frames = read_frames(source)
 
 
-def _upright(frame: av.VideoFrame) -> np.ndarray:
-    """The pixels, turned and mirrored as a player shows them.
+def _show(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
+    """The pixels, stretched, turned and mirrored as a player shows them.
 
     The display matrix moves (x, y) to (a x + c y, b x + d y).  Source: libavutil/display.h of FFmpeg.
     """
-    pixels = frame.to_ndarray(format="rgb24")
+    width = min(max(1, round(frame.width * pixel_aspect)), MAX_PIXELS // frame.height)
+    pixels = frame.to_ndarray(format="rgb24", width=width, interpolation="BICUBIC", src_color_range=frame.color_range)
     matrix = frame.side_data.get("DISPLAYMATRIX")
     if matrix is None:
         return pixels
@@ -176,22 +195,60 @@ def _upright(frame: av.VideoFrame) -> np.ndarray:
     return pixels[:: -1 if down < 0 else 1, :: -1 if across < 0 else 1]
 
 
-def _how_to_open(source: str) -> tuple[str, str | None, dict[str, str]]:
-    """FFmpeg's address, format and options.  RTSP goes over TCP, because lost packets of UDP smear the picture."""
+def _open(source: str, stack: ExitStack) -> InputContainer:
+    """Raises FFmpeg's errors.  RTSP goes over TCP, because lost packets of UDP smear the picture.
+
+    An MP4 file is downloaded first, because its index may be at its end, and not every server can go back from there.
+    """
+    import av
+
+    def connect(address: str | IO[bytes], kind: str | None = None, **options: str) -> InputContainer:
+        return stack.enter_context(av.open(address, "r", format=kind, options=options, timeout=SILENCE_S, metadata_errors="replace"))
+
     if _is_camera(source):
-        return source, "v4l2", {}
-    if _is_stream(source):
-        scheme, _, rest = source.partition("://")
-        return (
-            f"{scheme.lower()}://{rest}",
-            None,
-            {"protocol_whitelist": _NETWORK_PROTOCOLS, "rtsp_transport": "tcp", "analyzeduration": "500000"},
-        )
-    return f"file:{source}", None, {"protocol_whitelist": "file", "format_whitelist": _FILE_FORMATS}
+        return connect(source, "v4l2")
+    if not _is_stream(source):
+        path = url2pathname(urlsplit(source).path) if source.startswith("file://") else source
+        return connect(f"file:{path}", protocol_whitelist="file", format_whitelist=_FILE_FORMATS)
+    scheme, _, rest = source.partition("://")
+    address = f"{scheme.lower()}://{rest}"
+    container = connect(address, protocol_whitelist=_NETWORK_PROTOCOLS, rtsp_transport="tcp", analyzeduration="500000", reconnect="1")
+    if (container.size or 0) <= 0 or "mp4" not in container.format.name:
+        return container
+    container.close()
+    copy = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+    copy.writelines(connect(address, "data", protocol_whitelist=_NETWORK_PROTOCOLS, reconnect="1", raw_packet_size="65536").demux())
+    copy.seek(0)
+    return connect(copy, "mov")
+
+
+def _read_packets(source: str, container: InputContainer, track: av.VideoStream) -> tuple[bool, Iterator[av.Packet[Any]]]:
+    """Whether the source is live, and its packets."""
+    packets = container.demux(track)
+    if not _is_stream(source):
+        return _is_camera(source), packets
+    if container.format.name in ("hls", "dash", "rtsp") or source.lower().startswith("rtmp"):
+        return not container.duration, packets
+    if container.format.name == "mpjpeg" or not source.lower().startswith("http"):
+        return True, packets
+    if (container.size or 0) > 0:
+        return False, packets
+    until_s = time.monotonic() + TRIAL_S
+    tried = []
+    video_s, num_bytes = 0.0, 0
+    for packet in packets:
+        tried.append(packet)
+        video_s += (packet.duration or 0) * float(track.time_base or 0)
+        num_bytes += packet.size
+        if video_s > RECORDED_S or num_bytes > TRIAL_BYTES:
+            break
+        if time.monotonic() > until_s:
+            return True, itertools.chain(tried, packets)
+    return False, itertools.chain(tried, packets)
 
 
 def _is_stream(source: str) -> bool:
-    return re.match(r"[a-z][a-z0-9]*://", source, re.IGNORECASE) is not None
+    return re.match(r"(?!file:)[a-z][a-z0-9]*://", source, re.IGNORECASE) is not None
 
 
 def _is_camera(source: str) -> bool:

@@ -16,6 +16,7 @@ from drlctl.runtime.inference.answers import class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import Outcome, Status
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.placement import placement
 
 NUM_CLASSES = 5
@@ -110,7 +111,13 @@ _ERRORS: dict[Status, type[RequestFailed]] = {
 
 
 def read_answer(
-    outcome: Outcome, outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, emulated: bool, *, has_objects: bool = False
+    outcome: Outcome,
+    outputs: Sequence[np.ndarray],
+    manifest: Manifest,
+    sent: RequestInput,
+    emulated: bool,
+    *,
+    has_objects: WantsObjects = False,
 ) -> Answer:
     """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
 
@@ -163,7 +170,7 @@ def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[Cla
     return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
 
 
-def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: bool) -> tuple[FoundObject, ...]:
+def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: WantsObjects) -> tuple[FoundObject, ...]:
     """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
     picture = sent.tensors[0]
     if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
@@ -171,7 +178,7 @@ def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInp
     if sent.picture_size is not None:
         frame = manifest.frame
         found = outputs[0].copy() if has_objects else find_objects(outputs, manifest.reading, (frame.height, frame.width))
-        found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size)
+        found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size, clip=has_objects != "all")
     else:
         is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
         height, width = picture.shape[1:3] if is_turned else picture.shape[2:]

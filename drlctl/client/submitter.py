@@ -60,6 +60,8 @@ class RequestOptions(TypedDict, total=False):
     """Use no cached result."""
     tensors: bool
     """Get a detector's output tensors beside its objects.  They can have megabytes, so by default a picture gets only its objects."""
+    duplicates: bool
+    """Get all confident boxes of a picture, unclipped, to remove the duplicates yourself."""
     label: str
     """Name of the right class, if you know it.  The live page then shows the share of wrong answers."""
     bgr: bool
@@ -122,6 +124,9 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
+    wants_objects = manifest.is_detector and sent.picture_size is not None and not options.get("tensors")
+    if options.get("duplicates") and not wants_objects:
+        raise InvalidInput("`duplicates` needs a detector and a picture, and excludes `tensors`")
     try:
         submit = Submit(
             request_id=0,
@@ -135,7 +140,7 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,
-            wants_objects=manifest.is_detector and sent.picture_size is not None and not options.get("tensors"),
+            wants_objects="all" if options.get("duplicates") else wants_objects,
             label=options.get("label", ""),
         )
     except ValueError as exc:

@@ -93,7 +93,7 @@ def add_command(
     scores: Annotated[str | None, _setting("What a classifier returns: logits or probabilities")] = None,
     classes: Annotated[Path | None, _setting("Text file with the names of the classes, one per line")] = None,
     boxes: Annotated[
-        str | None, _setting("Layout of a detector's outputs: yolov5, yolov8, yolox, rows, detr, rt-detr, ssd, tensorflow or torchvision")
+        str | None, _setting("Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown name lists all")
     ] = None,
     min_confidence: Annotated[float | None, _setting("Less likely objects are left out", min=0, max=1)] = None,
     max_overlap: Annotated[float | None, _setting("Largest IoU of two objects of a class", min=0, max=1)] = None,

@@ -9,30 +9,27 @@ docs/protocol/extension_binary_data.md and extension_classification.md.
 from __future__ import annotations
 
 import base64
+import json
 import math
+import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
 from drlctl.client.request_inputs import Data
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
+from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES, TensorType
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
-BYTES = "BYTES"
-DATATYPES = {
-    "BOOL": "bool",
-    **{f"{sign}INT{bits}": f"{sign.lower()}int{bits}" for sign in ("", "U") for bits in (8, 16, 32, 64)},
-    **{f"FP{bits}": f"float{bits}" for bits in (16, 32, 64)},
-    BYTES: TEXT,
-}
-"""The protocol's name of a type -> ours."""
-_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 MAX_TEXTS = 65_536
 """Most elements of a tensor of the type BYTES."""
+MAX_BATCH_SIZE = 1024
+"""Clients are told this for a model that takes batches.  Only the size of a request limits a batch."""
+_TEXT_OR_NOT_FINITE = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)')
+_Float = float | Literal["NaN", "Infinity", "-Infinity"] | None
 
 Parameters = Annotated[dict[str, str | bool | int | float], msgspec.Meta(max_length=64)]
 _Extent = Annotated[int, msgspec.Meta(ge=0, le=MAX_TENSOR_BYTES)]
@@ -90,9 +87,32 @@ def metadata(manifest: Manifest) -> dict[str, object]:
     }
 
 
-def _described(tensor: TensorType) -> dict[str, object]:
+def _described(tensor: TensorType) -> dict[str, Any]:
     shape = [-1] if tensor.shape is None else [-1 if extent is None else extent for extent in tensor.shape]
-    return {"name": tensor.name, "datatype": _NAMES[tensor.dtype], "shape": shape}
+    return {"name": tensor.name, "datatype": DATATYPE_NAMES[tensor.dtype], "shape": shape}
+
+
+def describe_config(manifest: Manifest) -> dict[str, object]:
+    """The part of Triton's model configuration that clients read.  Its shapes lack the axis of batches."""
+    first_axis = int(_takes_batches(manifest))
+
+    def describe(tensor: TensorType) -> dict[str, object]:
+        name, datatype, shape = _described(tensor).values()
+        return {"name": name, "data_type": f"TYPE_{datatype.replace(BYTES, 'STRING')}", "dims": shape[first_axis:]}
+
+    return {
+        "name": manifest.model,
+        "platform": "drlctl",
+        "max_batch_size": MAX_BATCH_SIZE if first_axis else 0,
+        "input": [describe(each) | {"format": "FORMAT_NONE"} for each in manifest.own_inputs or manifest.input_types],
+        "output": [describe(each) for each in manifest.output_types],
+        "parameters": {"metadata": {"string_value": repr(manifest.metadata)}} if manifest.metadata else {},
+    }
+
+
+def _takes_batches(manifest: Manifest) -> bool:
+    """Whether all tensors have a free first axis, which is how Triton decides it for an ONNX file."""
+    return all(tensor.shape and tensor.shape[0] is None for tensor in (*manifest.own_inputs, *manifest.output_types))
 
 
 # ---------------------------------------------------------------- requests
@@ -100,14 +120,12 @@ def _described(tensor: TensorType) -> dict[str, object]:
 
 def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tuple[InferenceRequest, Data]:
     """A request, and its input for the client.  `binary`: what follows the JSON.  Raises InvalidInput."""
-    request = _decode(text, InferenceRequest, "the request")
+    request = _decode(_quote_not_finite(bytes(text)), InferenceRequest, "the request")
     for wanted in request.outputs or ():
         if wanted.name not in manifest.output_names:
             raise InvalidInput(unknown_name("output", wanted.name, manifest.output_names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
-    if len({wanted.name for wanted in request.outputs or ()}) < len(request.outputs or ()):
-        raise InvalidInput("the request names an output twice")
     names = [given.name for given in request.inputs]
     if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
         raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
@@ -124,6 +142,13 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
     return request, inputs if len(inputs) > 1 else inputs[names[0]]
 
 
+def _quote_not_finite(text: bytes) -> bytes:
+    """Turn NaN and Infinity into texts.  Python's clients write them bare, which is no JSON."""
+    if b"NaN" not in text and b"Infinity" not in text:
+        return text
+    return _TEXT_OR_NOT_FINITE.sub(lambda found: b'"%b"' % found[0] if found[1] else found[0], text)
+
+
 def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:
     if given.datatype not in DATATYPES:
         raise InvalidInput(unknown_name("datatype", given.datatype, DATATYPES))
@@ -138,11 +163,13 @@ def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> 
             values = _numbers_of_json(given, np.dtype(DATATYPES[given.datatype]))
         else:
             values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
-        if not 0 < values.size == math.prod(given.shape):
+        if values.size != math.prod(given.shape):
             raise ValueError(f"it has {values.size} values")
+        if math.prod(filter(None, given.shape)) * values.itemsize > MAX_TENSOR_BYTES:  # the sum of an empty tensor has values
+            raise ValueError("its shape is too large")
+        return values.reshape(given.shape)
     except (ValueError, ArithmeticError) as exc:
         raise InvalidTensor(f"input {given.name!r} is no tensor {given.datatype}{list(given.shape)}: {exc}") from exc
-    return values.reshape(given.shape)
 
 
 def _read_file(given: _Input, binary: memoryview | None) -> bytes:
@@ -169,8 +196,8 @@ def _texts_of_json(given: _Input) -> list[Any]:
 
 def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
     """The values of a flat or nested list, for which no inner list is made.  Raises ValueError or ArithmeticError."""
-    flat = b"[%b]" % bytes(given.data).translate(None, b"[]")
-    values = _decode(flat, list[float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
+    flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
+    values = _decode(flat, list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
     with np.errstate(over="raise"):
         return np.array(values, dtype)
 
@@ -207,37 +234,44 @@ def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any
 
 def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, manifest: Manifest) -> EncodedOutputs:
     """The outputs that the request wants; without one, all in JSON.  Raises InvalidInput for a classification of texts."""
-    all_binary = request is not None and (request.parameters or {}).get("binary_data_output") is True
+    named = {wanted.name: wanted for wanted in (request and request.outputs) or ()}
+    all_binary = request is not None and not named and (request.parameters or {}).get("binary_data_output") is True
     encoded = EncodedOutputs([], [])
-    for wanted in (request and request.outputs) or map(_WantedOutput, tensors):
+    for wanted in named.values() or map(_WantedOutput, tensors):
         parameters = wanted.parameters or _OutputParameters()
         tensor = tensors[wanted.name]
         if parameters.classification:
             reading = manifest.reading
-            if reading.is_binary and wanted.name == manifest.output_names[reading.outputs[0]]:
+            has_classes = wanted.name == manifest.output_names[reading.outputs[0]]
+            if reading.is_binary and has_classes:
                 tensor = reading.expand_scores(tensor.reshape(-1, 1))
-            tensor = _classification(tensor, parameters.classification, manifest.classes)
-        datatype = BYTES if tensor.dtype.kind == "U" else _NAMES[tensor.dtype.name]
+            tensor = _classification(tensor, parameters.classification, manifest.classes if has_classes else (), _takes_batches(manifest))
+        datatype = BYTES if tensor.dtype.kind == "U" else DATATYPE_NAMES[tensor.dtype.name]
         described: dict[str, object] = {"name": wanted.name, "datatype": datatype, "shape": tensor.shape}
-        if all_binary if parameters.binary_data is None else parameters.binary_data:
+        if all_binary or parameters.binary_data:
             encoded.binary.append(_to_binary(tensor))
             described["parameters"] = {"binary_data_size": len(encoded.binary[-1])}
+        elif request is not None and tensor.dtype.kind == "f" and not np.isfinite(tensor).all():
+            described["data"] = msgspec.Raw(json.dumps(tensor.reshape(-1).tolist()))  # NaN and Infinity, as from Triton
         else:
             described["data"] = tensor.reshape(-1).tolist()
         encoded.described.append(described)
     return encoded
 
 
-def _classification(tensor: np.ndarray, count: int, classes: Sequence[str]) -> np.ndarray:
-    """The largest values as `value:index:name`, str [count]; [N, count] for a batch [N, C] of several."""
+def _classification(tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool) -> np.ndarray:
+    """The largest values as `value:index:name`, str [count]; [N, count] for a batch."""
     if tensor.dtype.kind == "U" or not tensor.size:
         raise InvalidInput(f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}")
-    is_batch = tensor.ndim == 2 and len(tensor) > 1
-    rows = tensor.reshape(len(tensor) if is_batch else 1, -1).astype(np.float64)
-    names = [f":{name}" for name in classes] if len(classes) == rows.shape[1] else None
-    texts = np.array(
-        [[f"{row[index]:f}:{index}{names[index] if names else ''}" for index in np.argsort(-row, kind="stable")[:count]] for row in rows]
-    )
+    rows = tensor.reshape(len(tensor) if is_batch else 1, -1)
+    names = dict(enumerate(f":{name}" for name in classes)) if len(classes) == rows.shape[1] else {}
+    form = "f" if tensor.dtype.kind == "f" else "d"
+
+    def list_largest(row: np.ndarray) -> list[str]:
+        largest = np.argsort(-row if form == "f" else ~row, kind="stable")[:count]
+        return [f"{row[index].item():{form}}:{index}{names.get(index, '')}" for index in largest]
+
+    texts = np.array([list_largest(row) for row in rows])
     return texts if is_batch else texts[0]
 
 

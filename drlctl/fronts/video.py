@@ -11,7 +11,7 @@ from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.summary import findings, how_computed
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.video import VideoFrame, is_live, newest_frames, read_frames
+from drlctl.runtime.video import VideoFrame, follow_frames
 
 
 def answer_frames(client: Client, source: str, options: RequestOptions) -> Generator[dict[str, object]]:
@@ -21,7 +21,7 @@ def answer_frames(client: Client, source: str, options: RequestOptions) -> Gener
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
-    with closing(newest_frames(source) if is_live(source) else read_frames(source)) as frames:
+    with closing(follow_frames(source)) as frames:
         for frame in frames:
             yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, manifest, frame, options)}
 

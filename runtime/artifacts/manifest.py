@@ -177,6 +177,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     Empty for a network that drlctl has trained or comes with.  It takes the tensors of cut 0, and normalises pictures itself."""
     own_outputs: tuple[TensorType, ...] = ()
     """The outputs of a user's network."""
+    metadata: dict[str, str] = {}
+    """The metadata of a file of Ultralytics, which its HTTP client asks for."""
     origins: dict[str, str] = {}
     """Name of a setting -> where its value comes from (runtime/models/spec/settings.py)."""
     notes: tuple[str, ...] = ()

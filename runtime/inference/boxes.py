@@ -20,7 +20,11 @@ MIN_IOU = 0.5
 Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.2."""
 STRIDES = (8, 16, 32)
 """Pixels between YOLO's candidates at its three scales."""
+ANCHORS = np.array([[12, 16, 19, 36, 40, 28], [36, 75, 76, 55, 72, 146], [142, 110, 192, 243, 459, 401]]).reshape(3, 3, 2)
+"""YOLOv7's widths and heights at each scale.  Source: its cfg/deploy/yolov7.yaml."""
 
+SIZE_INPUT = "orig_target_sizes"
+"""The second input of D-FINE and RT-DETR, int64 [1, 2]: the width and height to which they scale their boxes."""
 UNUSED_ROW = -1.0
 """The confidence with which some detectors fill their list of objects."""
 
@@ -47,17 +51,19 @@ class Layout(NamedTuple):
     shapes: str
     """Describes the outputs for users."""
     outputs: tuple[tuple[str, ...], ...]
-    """For each tensor that `read` takes, the names that it may have.  Empty: it takes the first output, whatever its name is."""
+    """For each tensor that `read` takes, the names that it may have.  Empty: it takes the first outputs, whatever their names are."""
     read: Callable[..., np.ndarray | _Candidates]
     """The input's size, and the tensors -> all candidates, as [N, 6] if each has one class.  Raises ValueError for other shapes."""
     has_duplicates: bool
     """Whether it needs non-maximum suppression."""
     classes: tuple[int, int] | None = None
     """The axis of the first tensor that has the classes, and how many other values it has.  None: the detector returns their numbers."""
+    num_unnamed: int = 1
+    """The number of tensors, if `outputs` is empty."""
 
 
-def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) -> np.ndarray:
-    """The confident objects of one picture without duplicates, the most likely first: float32 [number of objects, 6].
+def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *, with_duplicates: bool = False) -> np.ndarray:
+    """The confident objects of one picture, the most likely first: float32 [number of objects, 6].
 
     `outputs`: all outputs of the model.  Raises InvalidTensor if they do not have the layout of `reading`.
     """
@@ -73,7 +79,9 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size) ->
         raise InvalidTensor(f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}") from exc
     found = found[found[:, 5] > reading.min_confidence].astype(np.float64)
     found = found[np.argsort(-found[:, 5], kind="stable")]
-    return (_without_duplicates(found, reading.max_overlap) if reading.max_overlap < 1 else found).astype(np.float32)
+    if reading.max_overlap < 1 and not with_duplicates:
+        found = drop_duplicates(found, reading.max_overlap)
+    return found.astype(np.float32)
 
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
@@ -96,8 +104,8 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     return 2 * num_matched / (len(found) + len(expected))
 
 
-def _without_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
-    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely first."""
+def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
+    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely first.  Further columns stay."""
     kept = [found[:0]]
     while len(found):
         best = found[:1]
@@ -122,7 +130,11 @@ def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
 
 
 def _yolov8(size: Size, output: np.ndarray) -> _Candidates:
-    rows = _table(output).T
+    return _yolov8_rows(size, _table(output).T)
+
+
+def _yolov8_rows(size: Size, output: np.ndarray) -> _Candidates:
+    rows = _table(output)
     return _Candidates(_corners(rows[:, :4]), _checked(rows[:, 4:]))
 
 
@@ -137,6 +149,26 @@ def _yolox(size: Size, output: np.ndarray) -> _Candidates:
     cells = yolo_cells(size)
     strides = cells[:, 2:]
     return _yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
+
+
+def _yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
+    """Source: `Detect` in YOLOv7's models/yolo.py, after its sigmoid."""
+    tables = []
+    for grid, stride, anchors in zip(grids, STRIDES, ANCHORS, strict=True):
+        _, _, height, width = grid.shape
+        if (height, width) != (size[0] // stride, size[1] // stride):
+            raise ValueError("expected the finest grid first")
+        rows = grid.reshape(3, -1, height, width).transpose(0, 2, 3, 1).astype(np.float32)
+        cells = np.dstack(np.meshgrid(range(width), range(height)))
+        rows[..., :2] = (2 * rows[..., :2] - 0.5 + cells) * stride
+        rows[..., 2:4] = (2 * rows[..., 2:4]) ** 2 * anchors[:, None, None]
+        tables.append(rows.reshape(-1, rows.shape[-1]))
+    return _yolov5(size, np.vstack(tables))
+
+
+def _yolo_nas(size: Size, output: np.ndarray) -> np.ndarray:
+    found = _rows(size, _table(output)[:, 1:])
+    return found[found[:, 4] >= 0]
 
 
 def _rows(size: Size, output: np.ndarray) -> np.ndarray:
@@ -198,14 +230,17 @@ def _in_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
     return corners * [width, height, width, height]
 
 
-_DETR_OUTPUTS = (("logits", "pred_logits"), ("pred_boxes", "boxes"))
+_DETR_OUTPUTS = (("logits", "pred_logits", "labels"), ("pred_boxes", "boxes", "dets"))
 
 LAYOUTS = {
     "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _yolov8, True, (-2, 4)),
+    "yolov8-rows": Layout("[1, N, 4 + K] with the same values", (), _yolov8_rows, True, (-1, 4)),
     "yolov5": Layout(
         "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _yolov5, True, (-1, 5)
     ),
     "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _yolox, True, (-1, 5)),
+    "yolov7": Layout("three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first", (), _yolov7, True, num_unnamed=3),
+    "yolo-nas": Layout("[N, 7]: number of the picture, corners in pixels, probability and class", (), _yolo_nas, False),
     "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _rows, False),
     "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _detr, False, (-1, 1)),
     "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _rt_detr, False, (-1, 0)),

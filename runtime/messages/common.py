@@ -12,6 +12,8 @@ from drlctl.runtime.errors import InvalidTensor
 WIRE_VERSION = 9
 """The protocol number. Raise it for a change that is not only an addition (runtime/transport/compatibility.py)."""
 
+WantsObjects = bool | Literal["all"]
+"""Whether a request wants a detector's objects in place of its tensors.  `all` keeps the duplicates."""
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
 

@@ -18,6 +18,7 @@ from drlctl.runtime.messages.common import (
     Status,
     Tier,
     Version,
+    WantsObjects,
     check_not_negative,
     check_request_id,
     check_tenant,
@@ -97,7 +98,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
     label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
     """Name of the right class, if the client knows it. The device only compares the answer with it, and sends it nowhere."""
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
     """For one picture and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
 
     def __post_init__(self) -> None:
@@ -142,7 +143,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
     attempt: int = 0
     """How often the sender has stopped waiting for work with this id. Answers repeat it, so that a late one fits no later request."""
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
     """As in Submit. The node that computes the last stage finds them."""
 
     def __post_init__(self) -> None:

@@ -16,6 +16,7 @@ from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import Message, ReleaseRef, Speed
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -277,7 +278,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """Index of the worker that computes it."""
     is_alone: bool = True
     """False if other jobs need the node's other cores. It then has one thread."""
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
     """As in Submit."""
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""

@@ -9,6 +9,7 @@ import msgspec
 
 from drlctl.runtime.inference.cache import Fingerprint, Question
 from drlctl.runtime.messages import Decision, Reused, Span, Status, Tier
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -40,7 +41,7 @@ class Task:
     tenant: str = ""
     fresh: bool = False
     """Whether caches and filters are skipped for it."""
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
     """As in Submit."""
     payload: Payload = NO_PAYLOAD
     input_bytes: int = 0

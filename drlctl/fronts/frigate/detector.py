@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 import msgspec
 import numpy as np
 
 from drlctl.client.client import Client
+from drlctl.fronts.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
 from drlctl.fronts.frigate.protocol import READY, Header, status, to_picture, to_rows
 from drlctl.fronts.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -92,7 +94,13 @@ class Detector:
                 raise
             return to_rows(*self._received.detect(tensor, header.model_type))
         picture = to_picture(tensor, manifest)
-        answer = self._client.infer(
+        return to_rows(self._find_objects(picture, manifest, header.model_type, deadline_at_s), *picture.shape[:2])
+
+    def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> np.ndarray:
+        """The objects that Frigate would find; the model's own if it is not of this type."""
+        height, width, _ = picture.shape
+        ask = partial(
+            self._client.infer,
             picture,
             model=manifest.model,
             deadline_s=max(1e-3, deadline_at_s - time.perf_counter()),
@@ -100,7 +108,16 @@ class Detector:
             tenant=self._config.tenant,
             max_similarity=self._config.max_similarity,
         )
-        return to_rows([(*one.corners, one.number, one.probability) for one in answer.objects], *picture.shape[:2])
+        layout = manifest.reading.boxes
+        is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
+        if is_of_type and model_type == "rfdetr":  # Frigate computes other scores than its maker
+            outputs = list(ask(tensors=True).tensors.values())
+            logits, boxes = (outputs[index] for index in manifest.reading.outputs)
+            found = decode_outputs([boxes, logits], model_type, manifest.frame[:2])
+            found[:, :4] = manifest.frame.to_picture(found[:, :4], width, height, clip=False)
+            return found
+        found = np.array([(*one.corners, one.number, one.probability) for one in ask(duplicates=is_of_type).objects]).reshape(-1, 6)
+        return select_objects(found, layout, (height, width)) if is_of_type else found
 
     def _model_for(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"

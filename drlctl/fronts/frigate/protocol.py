@@ -9,7 +9,6 @@ Source: frigate/detectors/plugins/zmq_ipc.py of Frigate 0.18.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -68,9 +67,9 @@ def to_picture(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
     return np.rint(values if are_levels else values * np.float32(255)).astype(np.uint8)
 
 
-def to_rows(objects: Sequence[Sequence[float]], height: int, width: int) -> bytes:
+def to_rows(objects: np.ndarray, height: int, width: int) -> bytes:
     """Objects as x1, y1, x2, y2 in pixels, class and probability, the most likely first -> Frigate's reply."""
     rows = np.zeros((NUM_ROWS, 6), np.float32)
     for row, (x1, y1, x2, y2, number, probability) in zip(rows, objects, strict=False):
-        row[:] = number, probability, *np.clip([y1 / height, x1 / width, y2 / height, x2 / width], 0, 1)
+        row[:] = number, probability, y1 / height, x1 / width, y2 / height, x2 / width
     return rows.tobytes()

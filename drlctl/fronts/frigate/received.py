@@ -8,18 +8,16 @@ from pathlib import Path
 
 import numpy as np
 
-from drlctl.runtime.artifacts.reading import Reading
+from drlctl.fronts.frigate.decoding import decode_outputs
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.limits import usable_cores
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.inference.sessions import Graph, ProviderSession
 from drlctl.runtime.topology import TierConfig
 
-MIN_CONFIDENCE = MAX_OVERLAP = 0.4
-"""As in Frigate's own detectors (frigate/util/model.py)."""
 FILE_NAME = "frigate.onnx"
 
 
@@ -43,25 +41,19 @@ class ReceivedModels:
         self._path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(self._path, content)
         self._loaded = (file_name, session)
-        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes", "--mean", "0", "--std", "1"]
+        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes"]
         details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled PICTURES"}
         log_state("Frigate's model is loaded; it runs here, without offloading, if the device lacks it", details, "warning")
 
-    def detect(self, tensor: np.ndarray, model_type: str) -> tuple[list[list[float]], int, int]:
+    def detect(self, tensor: np.ndarray, model_type: str) -> tuple[np.ndarray, int, int]:
         """The objects in Frigate's tensor, as rows of `find_objects`, and its height and width.
 
-        Raises InvalidModel for a type of model other than YOLO's, and the errors of ONNX Runtime.
+        Raises like `decode_outputs`, and the errors of ONNX Runtime.
         """
         assert self._loaded is not None, "the caller has asked `has`"
-        if model_type not in ("yologeneric", "yolox"):
-            raise InvalidModel(f"a model of the type {model_type!r} must be added with `drlctl models add`; only YOLO's run as they come")
         session = self._loaded[1]
-        outputs = session.run({session.session.get_inputs()[0].name: tensor})
         height, width = tensor.shape[2:] if tensor.shape[1] == 3 else tensor.shape[1:3]
-        if len(outputs) != 1:
-            raise InvalidModel(f"expected a model with one output, got {len(outputs)}; add it with `drlctl models add`")
-        layout = "yolox" if model_type == "yolox" else "yolov8"
-        if layout == "yolov8" and outputs[0].shape[-2] > outputs[0].shape[-1] > 4:  # Frigate takes the candidates on either axis
-            outputs = [outputs[0].swapaxes(-1, -2)]
-        reading = Reading(boxes=layout, min_confidence=MIN_CONFIDENCE, max_overlap=MAX_OVERLAP)
-        return find_objects(outputs, reading, (height, width)).tolist(), height, width
+        feed = {session.session.get_inputs()[0].name: tensor}
+        if model_type == "dfine":
+            feed[SIZE_INPUT] = np.array([[width, height]], np.int64)
+        return decode_outputs(session.run(feed), model_type, (height, width)), height, width

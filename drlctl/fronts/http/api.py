@@ -3,7 +3,8 @@
 GET  /v2                                    the server
 GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if it also reaches its device
 GET  /v2/models                             the names of the models; not in the protocol
-GET  /v2/models/NAME[/versions/V]           its inputs and outputs; with /ready, and with /config for perf_analyzer
+POST /v2/repository/index                   the same, as Triton lists them
+GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
 POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a picture or WAV file as the whole body
 """
 
@@ -11,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection, Mapping
+import zlib
+from collections.abc import AsyncIterator, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from importlib import metadata as installed
@@ -19,13 +21,13 @@ from typing import Any
 
 import msgspec
 from starlette.datastructures import QueryParams
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
 from drlctl.client.client import AsyncClient, infer_since
 from drlctl.client.submitter import RequestOptions
-from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs, metadata, read_request
+from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, encode_outputs, metadata, read_request
 from drlctl.fronts.summary import findings, how_computed
 from drlctl.monitoring.http_status import api_error
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -50,6 +52,7 @@ QUICK_JSON_BYTES = 1 << 14
 """More JSON is read in a thread, one request after the other."""
 
 _READER = ThreadPoolExecutor(1, "json")
+_INDEX = "/v2/repository/index"
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?P<version>[^/]+))?(?:/(?P<action>ready|config|infer))?")
 _STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
 
@@ -88,9 +91,9 @@ class InferenceApi:
         path = request.scope["path"].removesuffix("/")
         match = _MODEL_PATH.fullmatch(path)
         is_inference = match is not None and match["action"] == "infer"
-        if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models"):
+        if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX):
             raise _Refusal(404, "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME with /ready or /infer")
-        if request.method not in (allowed := ("POST",) if is_inference else ("GET", "HEAD")):
+        if request.method not in (allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")):
             return api_error(405, f"expected {allowed[0]}, got {request.method}", {"Allow": ", ".join(allowed)})
         if path == "/v2":
             return _json({"name": "drlctl", "version": installed.version("drlctl"), "extensions": ["binary_tensor_data", "classification"]})
@@ -98,10 +101,8 @@ class InferenceApi:
             return _json({"live": True})
         if self._client is None:
             raise _Refusal(503, "the device is starting")
-        if path == "/v2/models":
-            return _json({"models": list(self._models)})
         if match is None:
-            return await _readiness(self._client, "")
+            return await self._describe_all(self._client, path)
         version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
         manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] is None)
         if is_inference:
@@ -113,7 +114,15 @@ class InferenceApi:
                 self._held_bytes -= len(body)
         if match["action"] == "ready":
             return await _readiness(self._client, manifest.model)
-        return _json({"name": manifest.model, "platform": "drlctl", "max_batch_size": 0} if match["action"] else metadata(manifest))
+        return _json(describe_config(manifest) if match["action"] else metadata(manifest))
+
+    async def _describe_all(self, client: AsyncClient, path: str) -> Response:
+        if path == "/v2/models":
+            return _json({"models": list(self._models)})
+        readiness = await _readiness(client, "")
+        if path == _INDEX:
+            return _json([{"name": name, "version": "1", "state": "READY"} for name in self._models])
+        return readiness
 
     async def _manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
         if name not in self._models:
@@ -125,26 +134,45 @@ class InferenceApi:
 
     async def _receive(self, request: Request, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
-        if request.headers.get("content-encoding", "identity") != "identity":
-            raise _Refusal(415, "compressed bodies are not supported")
         self._check_room(0, _length(request, "content-length") or 0)
         try:
             async with asyncio.timeout(BODY_S):
-                while (part := await request.receive())["type"] == "http.request":
-                    self._check_room(len(body), len(part["body"]))
-                    self._held_bytes += len(part["body"])
-                    body += part["body"]
-                    if not part["more_body"]:
-                        return
+                async for part in _read_parts(request):
+                    self._check_room(len(body), len(part))
+                    self._held_bytes += len(part)
+                    body += part
         except TimeoutError as exc:
             raise _Refusal(408, f"the body has not arrived within {BODY_S:g} s") from exc
-        raise _Refusal(400, "the connection ended within the body")
+        except ClientDisconnect as exc:
+            raise _Refusal(400, "the connection ended within the body") from exc
+        except zlib.error as exc:
+            raise _Refusal(400, f"cannot decompress the body: {exc}") from exc
 
     def _check_room(self, num_bytes: int, more_bytes: int) -> None:
         if num_bytes + more_bytes > MAX_BODY_BYTES:
             raise _Refusal(413, f"a body has at most {MAX_BODY_BYTES} bytes")
         if num_bytes + more_bytes > SMALL_BODY_BYTES and self._held_bytes + more_bytes > MAX_HELD_BYTES:
             raise _Refusal(503, f"unfinished requests hold {self._held_bytes / 1e6:.0f} MB, which is all that may wait")
+
+
+def _read_parts(request: Request) -> AsyncIterator[bytes]:
+    encoding = request.headers.get("content-encoding", "identity")
+    if encoding not in ("identity", "gzip", "deflate"):
+        raise _Refusal(415, f"a compressed body must have gzip or deflate, got {encoding[:100]!r}")
+    return request.stream() if encoding == "identity" else _decompress(request.stream())
+
+
+async def _decompress(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Small parts, between which the limits are checked and other requests go on.  Raises zlib.error."""
+    unpacker = zlib.decompressobj(zlib.MAX_WBITS + 32)  # with the header of either gzip or zlib
+    async for part in parts:
+        rest = part
+        while not unpacker.eof and (plain := unpacker.decompress(rest, SMALL_BODY_BYTES)):
+            yield plain
+            rest = unpacker.unconsumed_tail
+            await asyncio.sleep(0)
+    if not unpacker.eof:
+        raise zlib.error("it is incomplete")
 
 
 async def _readiness(client: AsyncClient, model: str) -> Response:

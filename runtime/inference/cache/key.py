@@ -7,6 +7,7 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.transport.codecs import is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
@@ -28,7 +29,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """Lossy codec through which tensors pass after this cut; else identity."""
     lossy_cuts: tuple[int, ...] = ()
     """Cuts at which they pass through it."""
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
     """As in Submit."""
 
     def __post_init__(self) -> None:
@@ -41,7 +42,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
 
 
-def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: bool = False) -> Question:
+def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: WantsObjects = False) -> Question:
     """The question for the tensors of cut `stage` under a decision.
 
     Raises UnknownModel for an exit or a variant that the model does not have.

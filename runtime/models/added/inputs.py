@@ -25,7 +25,9 @@ PICTURE_SETTINGS = PictureSpec.__struct_fields__
 _YOLO = Settings(fit="letterbox", interpolation="opencv", mean=(0.0,), std=(1.0,))
 _FAMILIES = {
     "yolov5": _YOLO,
+    "yolov7": _YOLO,
     "yolov8": _YOLO,
+    "yolov8-rows": _YOLO,
     "rows": _YOLO,
     "yolox": msgspec.structs.replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
     "rt-detr": Settings(mean=(0.0,), std=(1.0,)),

@@ -172,7 +172,7 @@ def _layout_outputs(name: str, seen: TrialRun) -> list[str]:
     found = [next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs]
     if not all(found):
         raise InvalidModel(f"the layout {name} has {layout.shapes}, got {_shapes(seen)}; name these outputs in this order: --output A,B")
-    return found or list(seen.outputs)[:1]
+    return found or list(seen.outputs)[: layout.num_unnamed]
 
 
 def _named_layout(seen: TrialRun) -> str | None:
@@ -192,6 +192,7 @@ def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
     rows, columns = first.shape[-2:]
     cells = len(yolo_cells(size))
     fitting = {"yolov8": columns == cells, "yolov5": rows == 3 * cells, "rows": columns == 6 and rows not in (cells, 3 * cells)}
+    fitting["yolo-nas"] = first.ndim == 2 and columns == 7
     names = [name for name, fits in fitting.items() if fits]
     return names[0] if len(names) == 1 else None
 

@@ -378,9 +378,16 @@ def _parse_names(text: str) -> list[str] | dict[int, str]:
     return msgspec.convert(names, list[str] | dict[int, str], str_keys=True)
 
 
+def select_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
+    """The metadata of a file of Ultralytics, without its date; nothing for another file."""
+    if not metadata.keys() >= {"task", "names", "imgsz"}:
+        return {}
+    return {key: text for key, text in metadata.items() if key != "date"}
+
+
 def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     """Source: `LetterBox`, `classify_transforms` and the defaults for predictions in ultralytics 8.4."""
-    if not metadata.keys() >= {"task", "names", "imgsz"}:
+    if not select_metadata(metadata):
         return []
 
     def entry(key: str, kind: type[T], default: str = "") -> T:

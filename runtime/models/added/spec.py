@@ -40,7 +40,7 @@ from drlctl.runtime.models.added.inputs import (
     with_channels,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
-from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling
+from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling, select_metadata
 from drlctl.runtime.models.datasets import check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
@@ -73,6 +73,7 @@ class _Network(NamedTuple):
     factory: str | None = None
     arguments: dict[str, Any] | None = None
     pooling: tuple[str, ...] = ()
+    metadata: dict[str, str] | None = None
 
 
 class _Data(NamedTuple):
@@ -164,13 +165,16 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if options.weights:
             raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
         model = onnx_file.read_graph(path)
+        if options.settings.boxes or options.settings.answer == BOXES:
+            onnx_file.fix_size_input(model)
         outputs = [value.name for value in model.graph.output]
         ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
         if ends_with_tokens and (pooling := _find_pooling(folder, options)):
             append_pooling(model.graph, pooling)
-        published = published_settings(folder, {entry.key: entry.value for entry in model.metadata_props})
+        metadata = {entry.key: entry.value for entry in model.metadata_props}
+        published = published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
-        return _Network(path.name if name in ZOO else name, [labels, *published], model=model)
+        return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata))
     if target in ZOO:
         name = default_name(target, options.data or options.unlabelled or "added")
         return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
@@ -209,6 +213,7 @@ def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelS
         input=spec_of(np.empty(0)),
         variants=("fp32",),
         pooling=network.pooling,
+        metadata=network.metadata or {},
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )

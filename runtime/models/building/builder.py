@@ -178,6 +178,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         input_names=tuple(spec.inputs),
         sampling_rate_hz=spec.sampling_rate_hz,
         standardises_sounds=spec.standardises_sounds,
+        metadata=spec.metadata,
         pictures=PictureInput(**asdict(spec.pictures or PictureSpec())) if takes_pictures else None,
         own_inputs=spec.own_inputs if spec.is_untouched else (),
         own_outputs=spec.own_outputs if spec.is_untouched else (),

@@ -24,6 +24,7 @@ from onnx import TensorProto, external_data_helper, helper, numpy_helper, versio
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.messages import DType
 from drlctl.runtime.models.graph.basics import read_by, shapes_of
 from drlctl.runtime.models.graph.cut_points import node_flops
@@ -59,6 +60,15 @@ def read_graph(path: Path) -> onnx.ModelProto:
     del model.graph.output[:]
     model.graph.output.extend(outputs.values())
     return model
+
+
+def fix_size_input(model: onnx.ModelProto) -> None:
+    """Replace a detector's SIZE_INPUT with the fixed size of its pictures, if it has both."""
+    pictures, *further = inputs_of(model)
+    sides = (tensor_type(pictures).shape or ())[2:]
+    if [value.name for value in further] == [SIZE_INPUT] and len(sides) == 2 and all(sides):
+        model.graph.initializer.append(numpy_helper.from_array(np.array([sides[::-1]], tensor_type(further[0]).dtype), SIZE_INPUT))
+        model.graph.input.remove(further[0])
 
 
 def external_files(path: Path) -> set[str]:

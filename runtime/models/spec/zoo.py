@@ -90,10 +90,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     sampling_rate_hz: int = 0
     """Of sounds, for a network whose input is their samples.  0: the data are something else."""
     standardises_sounds: bool = False
+    metadata: dict[str, str] = {}
     origins: dict[str, str] = {}
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    """These four are as in the manifest."""
+    """These five are as in the manifest."""
     fit: FitSpec = FitSpec(epochs=0)
     """Settings of the training.  Without a data set they are the defaults for a user's own."""
     exit_weights: tuple[float, ...] = ()

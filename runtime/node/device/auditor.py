@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from drlctl.runtime.accounts import is_used_up, measure_debt
 from drlctl.runtime.artifacts.losses import Allowance, find_techniques, name_choice
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
+from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
 from drlctl.runtime.inference.quality import KINDS, find_classes, kind_of, name_classes
 from drlctl.runtime.inference.tally import ALARM, Tally
 from drlctl.runtime.messages import Decision, local_id
@@ -241,6 +242,9 @@ def _summarise(task: Task, outputs: Payload) -> np.ndarray | None:
     manifest = task.hosted.manifest
     kind = KINDS[manifest.answer] if task.wants_objects else kind_of(manifest)
     try:
-        return kind.summarise(unpack(outputs).tensors)
+        tensors = unpack(outputs).tensors
+        if task.wants_objects == "all" and are_objects(tensors):
+            tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
+        return kind.summarise(tensors)
     except (InvalidInput, MalformedMessage):
         return None

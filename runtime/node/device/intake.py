@@ -7,6 +7,7 @@ import msgspec
 from drlctl.runtime.accounts import is_used_up
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Status, Submit, client_of
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.policies import Assigned
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
@@ -27,7 +28,7 @@ class Intake:
         self._node = node
         self._max_in_flight = max_in_flight
         self._shares = node.identity.tenancy.bounds(max_in_flight)
-        self._answer_bytes: dict[tuple[str, bool], int] = {}
+        self._answer_bytes: dict[tuple[str, WantsObjects], int] = {}
 
     def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
         """The status and the reason if the device does not accept the request. `assigned`: None without its version."""

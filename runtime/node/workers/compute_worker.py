@@ -220,7 +220,7 @@ class ComputeWorker:
         if not is_answer(manifest, job.variant, exit, outputs):
             raise SystemFailure("the detector's outputs have the wrong type or shape, or are not finite")
         try:
-            return pack([find_objects(outputs, manifest.reading, manifest.frame[:2])])
+            return pack([find_objects(outputs, manifest.reading, manifest.frame[:2], with_duplicates=job.wants_objects == "all")])
         except InvalidTensor as exc:  # the request is not to blame
             raise SystemFailure(str(exc)) from exc
 

@@ -6,6 +6,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision, Result, Span
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
@@ -15,7 +16,7 @@ SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
 
 
-def expect_result_bytes(manifest: Manifest, wants_objects: bool, bytes_of: BytesOf = sealed_bytes) -> int:
+def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_of: BytesOf = sealed_bytes) -> int:
     """Size of a Result message with the outputs of the last exit, or with ten objects."""
     answer = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
     if wants_objects:

@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
+from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import num_bytes
 
@@ -36,7 +37,7 @@ class StreamName(NamedTuple):
     model: str
     """`HostedModel.key`."""
     stream: str
-    wants_objects: bool = False
+    wants_objects: WantsObjects = False
 
 
 class Streams:

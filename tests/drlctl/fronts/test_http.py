@@ -9,6 +9,7 @@ import json
 import shutil
 import socket
 import subprocess
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,12 +23,12 @@ from hypothesis import strategies as st
 
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
-from drlctl.fronts.inference_protocol import DATATYPES
 from drlctl.monitoring import http_server
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
+from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
@@ -127,8 +128,8 @@ REFUSED = {
     "no picture": (400, "not a picture", PICTURES, b"text", {}),
     "half a picture": (400, "not a picture", PICTURES, as_png(tomato())[:-60], {}),
     "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
-    "texts as numbers": (400, "got `str`", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
-    "an output twice": (400, "twice", NUMBERS, GOOD | {"outputs": [{"name": "y"}] * 2}, {}),
+    "empty but huge": (400, "too large", NUMBERS, {"inputs": [X | {"shape": [0, 1 << 20, 1 << 20], "data": []}]}, {}),
+    "texts as numbers": (400, "value '1'", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
     "a NUL in a text": (400, "NUL", NUMBERS, {"inputs": [X | {"datatype": "BYTES", "data": ["a\0", "b", "c"]}]}, {}),
     "wrong shape": (400, "must be float32[1, 3]", NUMBERS, {"inputs": [X | {"shape": [3, 1], "data": [1, 2, 3]}]}, {}),
     "missing bytes": (400, "only 0 bytes", NUMBERS, BINARY, {}),
@@ -136,7 +137,10 @@ REFUSED = {
     "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
     "no edge": (503, "no reachable node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
     "announced size": (413, "at most", NUMBERS, b"", {"Content-Length": str(1 << 40)}),
-    "compressed": (415, "compressed", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
+    "another compression": (415, "gzip or deflate", NUMBERS, GOOD, {"Content-Encoding": "br"}),
+    "not compressed": (400, "decompress", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
+    "half compressed": (400, "incomplete", NUMBERS, zlib.compress(json.dumps(GOOD).encode())[:-2], {"Content-Encoding": "deflate"}),
+    "a bomb": (413, "at most", NUMBERS, zlib.compress(bytes(api.MAX_BODY_BYTES + 1), 1), {"Content-Encoding": "deflate"}),
     "another origin": (403, "another origin", NUMBERS, GOOD, {"Origin": "http://evil.example"}),
     "another port": (403, "another origin", NUMBERS, GOOD, {"Sec-Fetch-Site": "same-site"}),
     "rebound name": (421, "IP address", NUMBERS, GOOD, {"Host": "evil.example", "Origin": "http://evil.example"}),
@@ -152,7 +156,7 @@ def test_a_failure_has_its_status_and_reason(front: str, name: str) -> None:
 
 def test_outputs_that_are_not_finite_come_with_a_warning(front: str) -> None:
     status, answer = ask(front, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
-    assert (status, answer["outputs"][0]["data"]) == (200, [None] * 3)
+    assert (status, str(answer["outputs"][0]["data"])) == (200, "[nan, nan, nan]")
     assert "no finite answer" in answer["parameters"]["warning"]
 
 

@@ -23,7 +23,7 @@ from drlctl.fronts.summary import findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.video import newest_frames, read_frames, without_password
+from drlctl.runtime.video import follow_frames, read_frames, without_password
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -125,7 +125,7 @@ def test_a_live_source_drops_old_frames_and_is_opened_again(tmp_path: Path, monk
     contents = [write_video(tmp_path / f"{left}.mkv", [tomato(left)] * 20).read_bytes() for left in (4, 30)]
     losses = threading.Semaphore(0)
     monkeypatch.setattr(video, "log_state", lambda text, *_: "lost" in text and losses.release())
-    with camera(*contents) as address, contextlib.closing(newest_frames(address)) as frames:
+    with camera(*contents) as address, contextlib.closing(follow_frames(address)) as frames:
         assert next(frames).number < 20
         assert [losses.acquire(timeout=LIMIT_S) for _ in contents] == [True, True]
         newest = next(frames)
@@ -137,7 +137,7 @@ def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         address = f"rtsp://admin:s3c@ret@127.0.0.1:{closed.getsockname()[1]}/door?token=s3c"
     with pytest.raises(InvalidDataset, match=r"cannot read rtsp://127\.0\.0\.1:\d+: ") as refused:
-        next(newest_frames(address))
+        next(follow_frames(address))
     others = ("http://a/b?user=me@x.org&pwd=s3c", "rtsp://a/user=me&password=s3c", "RTMPS://me:s3c/ret@a/b")
     assert "s3c" not in str(refused.value) + "".join(map(without_password, (address, *others)))
     write_video(tmp_path / "private.mkv", [tomato()])

@@ -28,7 +28,18 @@ def yolox() -> np.ndarray:
     return rows
 
 
+def yolov7() -> list[np.ndarray]:
+    """The same cells, with the anchors 40 x 28 and 142 x 110."""
+    fine, middle, coarse = (np.zeros((24, 64 // stride, 128 // stride)) for stride in (8, 16, 32))
+    fine[16:, 1, 2] = [0.5, 1, (20 / 40) ** 0.5 / 2, (20 / 28) ** 0.5 / 2, 1, *SHARES[0]]
+    coarse[:8, 0, 1] = [29 / 64, 46 / 64, (30 / 142) ** 0.5 / 2, (20 / 110) ** 0.5 / 2, 1, *SHARES[1]]
+    return [fine, middle, coarse]
+
+
 ANSWERS = {
+    "yolov7": yolov7(),
+    "yolo-nas": [np.array([[0, 10, 10, 30, 30, 0.9, 2], [0, 30, 20, 60, 40, 0.8, 1], [0, 0, 0, 0, 0, 1, -1]])],
+    "yolov8-rows": [np.hstack([CENTRED, SHARES])],
     "yolov8": [np.hstack([CENTRED, SHARES]).repeat(2, axis=0).T],
     "yolov5": [np.hstack([CENTRED, np.full((3, 1), 0.95), SHARES / 0.95]).repeat(2, axis=0)],
     "yolox": [yolox()],

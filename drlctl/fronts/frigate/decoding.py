@@ -1,0 +1,55 @@
+"""The objects that Frigate finds in the outputs of its five types of ONNX models, as rows of runtime/inference/boxes.py.
+
+Source: frigate/util/model.py and frigate/detectors/plugins/onnx.py of Frigate 0.18.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.errors import InvalidModel, unknown_name
+from drlctl.runtime.inference.boxes import Size, drop_duplicates, find_objects
+
+MIN_CONFIDENCE = MAX_OVERLAP = 0.4
+LAYOUTS_OF_TYPE = {
+    "yologeneric": ("yolov8", "yolov8-rows", "yolov7"),
+    "yolox": ("yolox",),
+    "yolonas": ("yolo-nas",),
+    "dfine": ("torchvision",),
+    "rfdetr": ("detr", "rt-detr"),
+}
+
+
+def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -> np.ndarray:
+    """The objects in a file's outputs.  Raises InvalidModel for an unknown type, and ValueError for other outputs."""
+    if model_type not in LAYOUTS_OF_TYPE:
+        raise InvalidModel(unknown_name("model_type", model_type, LAYOUTS_OF_TYPE))
+    layout = LAYOUTS_OF_TYPE[model_type][0]
+    if model_type == "rfdetr":  # Frigate reads it as a DETR whose first class means no object
+        boxes, logits, *_ = outputs
+        outputs = [np.roll(logits, -1, axis=-1), boxes]
+    elif model_type == "dfine":
+        labels, boxes, scores = outputs
+        outputs = [boxes, labels, scores]
+    elif model_type == "yologeneric" and len(outputs) > 1:
+        layout = "yolov7"
+    elif model_type == "yologeneric" and outputs[0].shape[-2] >= outputs[0].shape[-1] > 4:
+        layout = "yolov8-rows"
+    reading = Reading(outputs=tuple(range(len(outputs))), boxes=layout)
+    return select_objects(find_objects(outputs, reading, size, with_duplicates=True), layout, size)
+
+
+def select_objects(candidates: np.ndarray, layout: str, size: Size) -> np.ndarray:
+    """The candidates [N, 6] that Frigate keeps.  The most likely one must come first."""
+    found = candidates[candidates[:, 5] > MIN_CONFIDENCE].astype(np.float64)
+    if layout == "yolo-nas":
+        return found
+    if layout == "yolov7":
+        found[:, :2] = np.maximum(found[:, :2], 0)
+        found[:, 2:4] = np.minimum(found[:, 2:4], size[::-1])
+    # Frigate ignores the classes, and gives OpenCV the second corner in place of the size.
+    compared = np.column_stack([found[:, :2], found[:, :2] + found[:, 2:4], np.zeros((len(found), 2))])
+    return drop_duplicates(np.hstack([compared, found]), MAX_OVERLAP)[:, 6:]

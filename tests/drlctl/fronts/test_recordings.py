@@ -1,0 +1,170 @@
+"""Tests that compare the frames of recordings with those of the program ffmpeg, from files and from web servers."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from drlctl.runtime import video
+from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.video import follow_frames, is_video
+
+av = pytest.importorskip("av", reason="needs the extra `video`")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="needs ffmpeg on the PATH")]
+
+FFMPEG = ("ffmpeg", "-loglevel", "fatal")
+NUM_FRAMES = 30
+PATTERN = f"-f lavfi -i testsrc2=160x96:25,gblur=6 -frames:v {NUM_FRAMES} -g 10"
+LARGE = "-vf noise=alls=60:allf=t -crf 5"
+"""Such a file does not fit into FFmpeg's buffers."""
+FRAGMENTS = "-movflags frag_keyframe+empty_moov"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("http_proxy", raising=False)
+
+
+def run_ffmpeg(line: str) -> bytes:
+    return subprocess.check_output([*FFMPEG, *line.split()])
+
+
+def record(line: str) -> str:
+    """Write a test pattern, and return the name of its file, which ends the line."""
+    run_ffmpeg(f"{PATTERN} {line}")
+    return line.rsplit(maxsplit=1)[-1]
+
+
+def assert_like_ffmpeg(source: str, file: str, compared: slice = slice(None)) -> None:
+    """Versions of FFmpeg round differently."""
+    assert is_video(source)
+    frames = list(itertools.islice(follow_frames(source), 2 * NUM_FRAMES))
+    ours = np.array([frame.pixels for frame in frames], int)
+    shown = np.frombuffer(run_ffmpeg(f"-i {file} -vsync passthrough -vf scale=iw*sar:ih -pix_fmt rgb24 -f rawvideo -"), np.uint8)
+    assert [frame.number for frame in frames] == list(range(len(frames)))
+    assert np.abs(ours - shown.reshape(ours.shape))[compared].mean(axis=(1, 2, 3)).max() < 2
+
+
+class Files(SimpleHTTPRequestHandler):
+    """Serves files without ranges."""
+
+    def log_message(self, *_: Any) -> None:
+        """Print nothing."""
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()
+
+
+class Chunks(Files):
+    """Does not tell the length of a file, as a recorder that makes a clip on demand."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self) -> None:
+        content = Path(self.path[1:]).read_bytes()
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(content), content))
+
+
+class Halves(Files):
+    """Breaks the connection in the middle of a file."""
+
+    def copyfile(self, source: Any, outputfile: Any) -> None:
+        content = source.read()
+        outputfile.write(content[: len(content) // 2])
+
+
+class Camera(Files):
+    """Plays a test pattern in real time, without end."""
+
+    def do_GET(self) -> None:
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+        line = f"-re -f lavfi -i testsrc2=160x96:25 -g 5 -tune zerolatency {FRAGMENTS} -flush_packets 1 -f {self.path[1:]} -"
+        subprocess.run([*FFMPEG, *line.split()], stdout=self.connection.fileno(), check=False)
+
+
+@contextmanager
+def serve(handler: type[Files]) -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        server.daemon_threads = False
+        threading.Thread(target=partial(server.serve_forever, 0.01)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "-colorspace bt709 a.mp4",
+        "-colorspace bt709 -color_range pc a.mp4",
+        "-colorspace bt2020nc -color_range pc -pix_fmt yuv420p10le a.mkv",
+        "-color_range pc -deadline realtime a.webm",
+        "-vf setsar=2 a.mp4",
+        "-vf setsar=1/2 a.mts",
+        "-aspect 10/3 -c:v ffv1 a.mkv",
+        "-vf setpts=N*N -vsync passthrough a.mkv",
+        "-c:v mjpeg a.avi",
+        "a.264",
+        "a.wmv",
+    ],
+)
+def test_a_file_has_the_frames_that_ffmpeg_shows(line: str) -> None:
+    file = record(line)
+    assert_like_ffmpeg(file, file)
+
+
+def test_a_cut_between_key_frames_hides_the_frames_before_it() -> None:
+    run_ffmpeg(f"-ss 0.2 -i {record('a.mp4')} -c copy cut.mp4")
+    assert_like_ffmpeg(Path("cut.mp4").resolve().as_uri(), "cut.mp4")
+
+
+def test_the_default_track_is_shown() -> None:
+    small, large = record("-s 32x32 small.mkv"), record("large.mkv")
+    run_ffmpeg(f"-i {small} -i {large} -map 0 -map 1 -c copy -disposition:0 0 -disposition:1 default a.mkv")
+    assert_like_ffmpeg("a.mkv", "a.mkv")
+
+
+def test_a_damaged_packet_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
+    with av.open(record("-bf 0 a.mp4")) as container, Path("a.mp4").open("r+b") as file:
+        file.seek([packet.pos for packet in container.demux()][15])
+        file.write(b"\xff" * 4)
+    assert_like_ffmpeg("a.mp4", "a.mp4", slice(-10, None))
+    assert "damaged packet" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("handler", "line"),
+    [(Files, "a.mp4"), (Files, "a.mkv"), (Files, "a.ts"), (Files, "-hls_time 0.4 a.m3u8"), (Chunks, f"{FRAGMENTS} a.mp4")],
+)
+def test_a_recording_on_a_server_is_read_once(handler: type[Files], line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(video, "TRIAL_S", 30.0)
+    file = record(f"{LARGE} {line}")
+    with serve(handler) as address:
+        assert_like_ffmpeg(f"{address}/{file}", file)
+
+
+@pytest.mark.parametrize("line", ["-movflags faststart a.mp4", "a.mkv", "a.ts"])
+def test_half_of_a_recording_is_an_error(line: str) -> None:
+    file = record(f"{LARGE} {line}")
+    with serve(Halves) as address, pytest.raises(InvalidDataset, match="cannot read"):
+        list(itertools.islice(follow_frames(f"{address}/{file}"), NUM_FRAMES))
+
+
+@pytest.mark.parametrize("container", ["mp4", "mpjpeg"])
+def test_a_camera_over_http_is_live(container: str) -> None:
+    with serve(Camera) as address, closing(follow_frames(f"{address}/{container}")) as frames:
+        assert next(frames).is_live
