@@ -79,17 +79,16 @@ def on_uplink(world: Pair, rate: TraceRate) -> Pair:
     return Pair(replace(world.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), world.profile)
 
 
-class WithoutPrices:
-    """A policy that does not see the prices of goals.  Its device still stops when a budget is used up."""
+def hide_prices(policy: BatchPolicy) -> BatchPolicy:
+    """Make a policy blind to the prices of goals.  Its device still stops when a budget is used up."""
+    choose = policy.choose
 
-    def __init__(self, policy: BatchPolicy) -> None:
-        self.name = policy.name
-        self.decisions = policy.decisions
-        self._policy = policy
-
-    def choose(self, raw: RawState) -> np.ndarray:
+    def choose_blindly(raw: RawState) -> np.ndarray:
         raw.prices = None
-        return self._policy.choose(raw)
+        return choose(raw)
+
+    policy.choose = choose_blindly  # type: ignore[method-assign]
+    return policy
 
 
 def find_meeting(run: GoalRun) -> np.ndarray:
@@ -111,12 +110,12 @@ def compare(name: str, world: Pair, budget: str) -> None:
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
     catalogue = build_catalogue_costs(with_queue_factors(replace(anywhere, goals=goals), profile), profile)
     runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
-    runs["generalist without prices"] = run(goals, WithoutPrices(make_generalist(catalogue)))
+    runs["generalist without prices"] = run(goals, hide_prices(make_generalist(catalogue)))
     fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
         objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
-        fixed.append(run(goals, WithoutPrices(QueuePrice(replace(catalogue, objective=objective)))))
+        fixed.append(run(goals, hide_prices(QueuePrice(replace(catalogue, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
     print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | | |")

@@ -335,14 +335,19 @@ def read_scenario(path: Path) -> Scenario:
     return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
 
 
+def move_old_keys(tables: dict[str, Any]) -> dict[str, Any]:
+    """Earlier releases of a site have `goals.changed_answers` in [workload].  If both keys are there, the new one counts."""
+    if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
+        return changed({"goals": {"changed_answers": workload.pop("max_changed_answers")}}, tables)
+    return tables
+
+
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file.  Raises InvalidConfig.
 
     Removes `relevance = ""` from the tables of the tiers.  It has no meaning, but run folders of version 0.1 contain it.
-    Earlier releases of a site have `goals.changed_answers` in [workload].
     """
-    if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
-        tables = changed(tables, {"goals": {"changed_answers": workload.pop("max_changed_answers")}})
+    tables = move_old_keys(tables)
     topology = tables.get("topology")
     for tier in topology.values() if isinstance(topology, dict) else ():
         if isinstance(tier, dict) and tier.get("relevance") == "":

@@ -54,7 +54,7 @@ class Budget:
     limit: float = 0.0
     debt: float = 0.0
     unknown_share: float = 1.0
-    """The part of the last period that was before the account began."""
+    """The part of the last period in which nothing was counted."""
     spent: Window = field(default_factory=Window)
 
 
@@ -131,6 +131,7 @@ def _add(window: Window, amount: float) -> None:
 
 def _pay_off(accounts: Accounts, budget: Budget, share: float) -> None:
     if not budget.limit:
+        budget.unknown_share = min(1.0, budget.unknown_share + share)
         return
     pace = STEADY_PACE
     if accounts.in_time:

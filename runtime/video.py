@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import queue
 import re
+import shutil
 import tempfile
 import threading
 import time
@@ -198,7 +199,7 @@ def _show(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
 def _open(source: str, stack: ExitStack) -> InputContainer:
     """Raises FFmpeg's errors.  RTSP goes over TCP, because lost packets of UDP smear the picture.
 
-    An MP4 file is downloaded first, because its index may be at its end, and not every server can go back from there.
+    An MP4 file is downloaded first if there is room.  Its index may be at its end, and not every server can go back from there.
     """
     import av
 
@@ -213,11 +214,15 @@ def _open(source: str, stack: ExitStack) -> InputContainer:
     scheme, _, rest = source.partition("://")
     address = f"{scheme.lower()}://{rest}"
     container = connect(address, protocol_whitelist=_NETWORK_PROTOCOLS, rtsp_transport="tcp", analyzeduration="500000", reconnect="1")
-    if (container.size or 0) <= 0 or "mp4" not in container.format.name:
+    size = container.size or 0
+    if not 0 < size < shutil.disk_usage(tempfile.gettempdir()).free / 2 or "mp4" not in container.format.name:
         return container
     container.close()
     copy = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-    copy.writelines(connect(address, "data", protocol_whitelist=_NETWORK_PROTOCOLS, reconnect="1", raw_packet_size="65536").demux())
+    for part in connect(address, "data", protocol_whitelist=_NETWORK_PROTOCOLS, reconnect="1", raw_packet_size="65536").demux():
+        copy.write(part)
+        if copy.tell() >= size:
+            break
     copy.seek(0)
     return connect(copy, "mov")
 

@@ -95,6 +95,7 @@ def _described(tensor: TensorType) -> dict[str, Any]:
 def describe_config(manifest: Manifest) -> dict[str, object]:
     """The part of Triton's model configuration that clients read.  Its shapes lack the axis of batches."""
     first_axis = int(_takes_batches(manifest))
+    exported = {"args": {"dynamic": bool(first_axis)}, **manifest.metadata}  # older files of Ultralytics lack `args`
 
     def describe(tensor: TensorType) -> dict[str, object]:
         name, datatype, shape = _described(tensor).values()
@@ -106,7 +107,7 @@ def describe_config(manifest: Manifest) -> dict[str, object]:
         "max_batch_size": MAX_BATCH_SIZE if first_axis else 0,
         "input": [describe(each) | {"format": "FORMAT_NONE"} for each in manifest.own_inputs or manifest.input_types],
         "output": [describe(each) for each in manifest.output_types],
-        "parameters": {"metadata": {"string_value": repr(manifest.metadata)}} if manifest.metadata else {},
+        "parameters": {"metadata": {"string_value": repr(exported)}} if manifest.metadata else {},
     }
 
 
@@ -146,7 +147,13 @@ def _quote_not_finite(text: bytes) -> bytes:
     """Turn NaN and Infinity into texts.  Python's clients write them bare, which is no JSON."""
     if b"NaN" not in text and b"Infinity" not in text:
         return text
-    return _TEXT_OR_NOT_FINITE.sub(lambda found: b'"%b"' % found[0] if found[1] else found[0], text)
+    quoted = bytearray()  # re.sub would need 80 times the memory
+    end = 0
+    for found in _TEXT_OR_NOT_FINITE.finditer(text):
+        if found[1]:
+            quoted += b'%b"%b"' % (text[end : found.start()], found[1])
+            end = found.end()
+    return bytes(quoted + text[end:])
 
 
 def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:

@@ -20,7 +20,7 @@ from drlctl.envs.cost.catalogue import catalogue_for_any_machines
 from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import EXITS, PICTURE_CODECS, find_techniques
+from drlctl.runtime.artifacts.losses import EXITS, PICTURE_CODECS, Allowance, find_techniques
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import reference_profile
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -60,8 +60,11 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
 
 
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
-    """The cost model of a reference profile, with a catalogue for any machines."""
-    return catalogue_for_any_machines(build_all_decisions(profile, scenario))
+    """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
+    every = build_all_decisions(profile, scenario)
+    allowances = (Allowance(0.0), scenario.allowance) if scenario.allowance.watched_share else ()
+    subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]
+    return catalogue_for_any_machines(every, subsets)
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:

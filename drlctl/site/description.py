@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from drlctl.envs.scenario import Scenario, changed, decode_scenario, extend_tables
+from drlctl.envs.scenario import Scenario, changed, decode_scenario, extend_tables, move_old_keys
 from drlctl.runtime.config import named_files, setting_tables
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.releases import ReleaseFolder
@@ -88,7 +88,7 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
         if setting.partition("=")[1:] == ("=", ""):
             _remove_key(tables, setting.removesuffix("=").strip())
         else:
-            tables = changed(tables, setting_tables(setting))
+            tables = changed(tables, move_old_keys(setting_tables(setting)))
     short = _shorten(_decode(tables))
     if tables.get("fit"):
         short["fit"] = tables["fit"]
@@ -144,7 +144,7 @@ def check_no_files(before: str, after: str) -> None:
 
 def _parse_tables(text: str) -> Tables:
     try:
-        return BASE | tomllib.loads(text)
+        return BASE | move_old_keys(tomllib.loads(text))
     except (ValueError, RecursionError) as exc:
         raise InvalidConfig(f"the site's description is not valid TOML: {exc}") from exc
 

@@ -76,15 +76,24 @@ def _chosen(cost_model: CostModel, limit: int, samples: int, seed: int) -> tuple
     return tuple(cost_model.decisions[index] for index in indices)
 
 
-def catalogue_for_any_machines(cost_model_all: CostModel, samples: int = 100) -> CostModel:
-    """`build_catalogue` for unknown speeds and sizes of pictures, with `samples` states for each of many combinations of them."""
+def catalogue_for_any_machines(cost_model_all: CostModel, subsets: Sequence[Sequence[int]] = (), samples: int = 100) -> CostModel:
+    """`build_catalogue` for unknown speeds and sizes of pictures, with `samples` states for each of many combinations of them.
+
+    `subsets`: growing sets of indices.  A device may be limited to one of them, so each gets its share of the places.
+    """
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
     relative = [
         _relative_costs(cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger)
         for seed, (larger, *slowdowns) in enumerate(itertools.product(_LARGER_FILES, *_SLOWDOWNS))
     ]
-    indices = _cover(np.concatenate(relative, axis=1), always_included(cost_model_all), MAX_DECISIONS)
+    regrets = np.concatenate(relative, axis=1)
+    indices = always_included(cost_model_all)
+    for number, subset in enumerate(filter(None, subsets), 1):
+        within = [place for place, index in enumerate(subset) if index in indices]
+        room = number * MAX_DECISIONS // (len(subsets) + 1) - len(indices) + len(within)
+        indices = sorted({*indices, *(subset[place] for place in _cover(regrets[subset], within, room))})
+    indices = _cover(regrets, indices, MAX_DECISIONS)
     return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 

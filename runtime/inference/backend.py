@@ -41,6 +41,8 @@ MAX_WORKERS, LEAST_GAIN = 32, 1.2
 """The node doubles its simultaneous requests while that raises the throughput by this factor."""
 MEASURING_S, MEASURING_PERIOD_S = 0.5, 600.0
 """How long it tries each number, and how often an idle node measures again."""
+ROUNDING = 1e-6
+"""The relative error of a few operations in float32."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
 """Servers refuse an input or its encoding with these statuses."""
 
@@ -102,7 +104,8 @@ class BackendSession:
     def check(self) -> None:
         """Compare the server with the local session, and use it from now on if it agrees."""
         self._local.check()
-        latest = self._compute_latest()
+        feed, self._latest = self._latest, None
+        latest = self._compute_reference(feed)
         self._probe = self._probe or latest
         if self._probe is None:
             return
@@ -123,9 +126,8 @@ class BackendSession:
             log.warning("the server at %s computes the model, %d at a time", self._url, self.concurrency.num_workers)
             self.fallback = ""
 
-    def _compute_latest(self) -> _Probe | None:
-        """The reference for the latest input, if it tells anything. A detector that finds nothing agrees with any other."""
-        feed, self._latest = self._latest, None
+    def _compute_reference(self, feed: Feed | None) -> _Probe | None:
+        """The reference for an input, if it tells anything. A detector that finds nothing agrees with any other."""
         if feed is None or not _are_finite(list(feed.values())):
             return None
         try:
@@ -149,9 +151,17 @@ class BackendSession:
     def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
         """An input on which the server is wrong becomes the probe, so that the server must get it right to return."""
         difference = difference_of(outputs, probe.outputs)
-        if difference.relative > TOLERANCE:
+        if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
             self._probe = probe
             raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
+
+    def _is_stable(self, probe: _Probe) -> bool:
+        """Whether the reference stays the same under errors of rounding. If not, a right server may differ too."""
+        rng = np.random.default_rng(0)
+        floats = {name: tensor for name, tensor in probe.feed.items() if tensor.dtype.kind == "f"}
+        moved = {name: np.asarray(tensor * rng.normal(1, ROUNDING, tensor.shape), tensor.dtype) for name, tensor in floats.items()}
+        other = self._compute_reference({**probe.feed, **moved})
+        return other is not None and difference_of(other.outputs, probe.outputs).relative <= TOLERANCE
 
     def _fall_back(self, error: BackendError) -> None:
         reason = f"the server at {self._url} is not used, because {error}"
@@ -207,7 +217,7 @@ class BackendSession:
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         outputs = connection.infer(inputs, limit_s, is_binary=self._is_binary)
         self._durations_s.append(time.perf_counter() - began_at_s)
-        if keeps:
+        if keeps and connection.is_open:
             self._idle.append(connection)
         names = self._manifest.output_names
         return [outputs[name] for name in names] if outputs.keys() >= set(names) else list(outputs.values())

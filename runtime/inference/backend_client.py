@@ -86,6 +86,11 @@ class BackendConnection:
         except Exception as exc:  # HTTP, JSON and numpy have errors of many kinds
             raise BackendError(f"its answer does not follow the Open Inference Protocol: {exc!r:.150}") from exc
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the next request would use the same socket."""
+        return self._http is not None and self._http.sock is not None
+
     def close(self) -> None:
         """Close the socket."""
         if self._http is not None:

@@ -34,7 +34,7 @@ from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.providers import CPU, BackendConfig, with_cpu
+from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, with_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
 from drlctl.runtime.messages import Tier
@@ -286,7 +286,8 @@ class _Runner:
         return self._compute(tensors, is_typical=False, is_large=num_values > LARGE_FACTOR * sum(map(math.prod, self._shapes)))
 
     def run_batch(self, rows: Sequence[Sequence[np.ndarray]]) -> list[list[np.ndarray]]:
-        if len(rows) < 2 or not self._any_batch or not all(map(self._are_typical, rows)):
+        may_batch = self._any_batch and self.session.provider != BACKEND  # a server forms its own batches
+        if len(rows) < 2 or not may_batch or not all(map(self._are_typical, rows)):
             return [self.run(row) for row in rows]
         return unstack(self._compute(stack(rows)), len(rows))
 

@@ -130,6 +130,10 @@ class ProviderSession:
         for index, provider in enumerate(self._retried.copy()):
             try:
                 session = open_session(self._graph, provider)
+            except WrongProvider as exc:
+                self._retried.remove(provider)
+                self._add_failure(provider, exc)
+                return
             except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
                 log.debug("%s: %s still fails: %s", self._graph.name, provider, exc)
                 continue

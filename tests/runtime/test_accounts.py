@@ -70,3 +70,10 @@ def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
 def test_a_damaged_ledger_begins_anew(tmp_path: Path, text: str) -> None:
     (tmp_path / "ledger.json").write_text(text)
     assert load_ledger(tmp_path / "ledger.json") == Ledger()
+
+
+def test_a_time_without_a_budget_saves_nothing_up() -> None:
+    ledger, budget = Ledger(), Goals(traffic_bytes=1e9, period_s=100)
+    for goals, at_s in ((budget, 0), (Goals(period_s=100), 200), (budget, 400)):
+        ledger.advance(goals, at_s)
+    assert accounts.measure_reserve(ledger.balance.traffic) == pytest.approx(0.08)

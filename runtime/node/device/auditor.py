@@ -122,7 +122,7 @@ class Auditor:
             self._num_unchecked += 1
             self._find_tally(task.hosted, served).was_served = True
         is_chosen = (served != EXACT and self._is_behind) or self._random.random() < SAMPLED_SHARE
-        if not is_chosen or (summary := _summarise(task, outputs)) is None:
+        if not is_chosen or (summary := _summarise(request, outputs)) is None:
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
         if wanted != served:
@@ -195,7 +195,7 @@ class Auditor:
     def compare(self, task: Task, outputs: Payload) -> None:
         """The audit has this answer."""
         sample = self._sample
-        if (summary := _summarise(task, outputs)) is None or not self._limit:
+        if (summary := _summarise(sample.request, outputs)) is None or not self._limit:
             return
         self._node.counters["audits"] += 1
         lossy, exact = summary, sample.summary
@@ -229,6 +229,7 @@ class Auditor:
                     notes.append(f"{choice} of {hosted.manifest.model} is withdrawn, because it changed too many answers of {answers}")
                 elif tally.was_served:
                     shares.append(tally.overall.num_changed / max(1, tally.overall.num_audited))
+        is_at_risk |= max(shares) > self._limit
         note = "; ".join(notes) or f"{self._node.counters['audits']} audits since the start"
         return [GoalView("changed_answers", "at risk" if is_at_risk else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]
 
@@ -237,14 +238,19 @@ def _name(hosted: HostedModel, decision: Decision) -> str:
     return name_choice(find_techniques(hosted.manifest, decision))
 
 
-def _summarise(task: Task, outputs: Payload) -> np.ndarray | None:
-    """The part of an answer that is compared; None if it is not of the model's kind."""
+def _summarise(request: DeviceRequest, outputs: Payload) -> np.ndarray | None:
+    """The part of an answer that is compared; None if it is not of the model's kind.  Of a batch, one example is compared."""
+    task = request.task
     manifest = task.hosted.manifest
     kind = KINDS[manifest.answer] if task.wants_objects else kind_of(manifest)
     try:
         tensors = unpack(outputs).tensors
         if task.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
+        batch = request.input.specs[0].shape[:1]
+        if manifest.input.shape[:1] == (1,) and batch > (1,) and not manifest.is_file(request.input.specs):
+            row = task.request_id % batch[0]
+            tensors = [tensor[[row]] if tensor.shape[:1] == batch else tensor for tensor in tensors]
         return kind.summarise(tensors)
     except (InvalidInput, MalformedMessage):
         return None

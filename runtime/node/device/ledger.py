@@ -35,13 +35,15 @@ class Ledger:
 
     def advance(self, goals: Goals, at_s: float) -> None:
         """Bring the accounts to this time."""
+        if goals is self._goals and not goals.has_prices:
+            return
+        if self._at_s is not None:
+            accounts.advance(self.balance, max(0.0, at_s - self._at_s))
+        self._at_s = at_s
         if goals is not self._goals:
             self._goals = goals
             self.has_news = True
             accounts.set_goals(self.balance, goals)
-        if self._at_s is not None and goals.has_prices:
-            accounts.advance(self.balance, max(0.0, at_s - self._at_s))
-        self._at_s = at_s
 
     def charge_traffic(self, num_bytes: float) -> None:
         """Charge bytes at once, by an estimate."""

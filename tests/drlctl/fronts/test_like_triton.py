@@ -105,7 +105,8 @@ def test_descriptions_are_equal(places: tuple[str, str], model: str) -> None:
 
 
 def test_the_client_of_ultralytics_finds_its_metadata(places: tuple[str, str]) -> None:
-    assert ast.literal_eval(ask(places[1], "/v2/models/single/config")[1]["parameters"]["metadata"]["string_value"]) == METADATA
+    _, config = ask(places[1], "/v2/models/single/config")
+    assert ast.literal_eval(config["parameters"]["metadata"]["string_value"]) == METADATA | {"args": {"dynamic": False}}
 
 
 @pytest.mark.parametrize("model", GRAPHS)

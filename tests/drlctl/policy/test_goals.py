@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -17,9 +18,11 @@ from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
+from drlctl.runtime.node.device.auditor import _summarise
 from drlctl.runtime.profiling.reference import manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction
 from drlctl.runtime.protocol.policy import RequestLimits
+from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.node.device.test_idle import run
 from tests.runtime.protocol_helpers import computed, decision, make_device, runs, sent, submit
@@ -144,3 +147,18 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str,
     camera.ask(round(600 / gap_s), gap_s=gap_s)
     assert 10 <= camera.messages[Ping] <= most
     assert 10 <= camera.messages[DeviceReport] <= most
+
+
+def test_the_goal_is_at_risk_while_more_audited_answers_differ_than_it_allows() -> None:
+    camera = Camera(*AUDITED)
+    camera.device._auditor._random.random = lambda: 0.0
+    camera.ask(1, lambda shown: shown + 1)
+    assert variants(camera.ask(9)) == {"int8"}
+    assert (camera.goal.state, camera.goal.value) == ("at risk", 0.1)
+
+
+def test_every_example_of_a_batch_can_be_audited() -> None:
+    batch = pack([np.zeros((3, *OWN.input.shape[1:]), OWN.input.dtype)])
+    tasks = [SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False) for number in range(3)]
+    logits = pack([np.diag(np.float32([1, 9, 1]))])
+    assert [_summarise(SimpleNamespace(task=task, input=batch), logits) for task in tasks] == [0, 1, 2]

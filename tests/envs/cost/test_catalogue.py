@@ -13,15 +13,17 @@ from drlctl.envs.cost.catalogue import (
     always_included,
     build_catalogue,
     build_catalogue_costs,
+    catalogue_for_any_machines,
     decisions_digest,
     sample_prices,
     sample_states,
 )
 from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.make import shipped_profile, shipped_profiles
+from drlctl.envs.make import resolve, shipped_profile, shipped_profiles
 from drlctl.envs.objective import TERMS, Objective, Term
 from drlctl.envs.scenario import load_scenario, shipped_scenarios
+from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from tests.envs.cost.regret import regret
@@ -195,3 +197,13 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     assert len(catalogue.decisions) <= MAX_DECISIONS
     assert regret(model, [model.find(one) for one in catalogue.decisions], 2000, seed=1_000_003)[0] <= 0.005
     assert model.num_decisions == 1892
+
+
+@pytest.mark.slow
+def test_exact_decisions_keep_places_beside_lossy_ones_that_seem_free() -> None:
+    scenario, profile = resolve("congested", None)
+    every = build_cost_model(profile, scenario)
+    every = msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths)
+    exact = {index: one for index, one in enumerate(every.decisions) if not find_techniques(profile, one)}
+    plain, shared = (set(catalogue_for_any_machines(every, subsets, 10).decisions) for subsets in ([], [list(exact)]))
+    assert len(plain & set(exact.values())) < len(shared & set(exact.values())) < len(shared) <= 64

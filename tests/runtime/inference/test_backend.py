@@ -40,6 +40,7 @@ class Server(ThreadingHTTPServer):
 
     reply: Callable[[np.ndarray], bytes | int] = staticmethod(encode)
     token = ""
+    keeps_alive = True
     generation = 0
     """A connection of an earlier generation is closed, as after a restart."""
 
@@ -66,6 +67,7 @@ class Handler(BaseHTTPRequestHandler):
             return
         self.send_response(200)
         self.send_header("Content-Length", str(len(reply)))
+        self.send_header("Connection", "keep-alive" if self.server.keeps_alive else "close")
         self.end_headers()
         self.wfile.write(reply)
 
@@ -174,6 +176,25 @@ def test_a_server_that_has_started_again_is_compared_before_the_next_request(eng
     server.generation += 1
     server.reply = lambda y: encode(factor * y)
     assert is_remote(engine) == (factor == 1)
+
+
+def test_a_server_that_ends_each_connection_is_compared_before_each_request(engine: Engine, server: Server) -> None:
+    server.keeps_alive = False
+    assert all(is_remote(engine) for _ in range(backend.MAX_WORKERS))
+    server.reply = lambda y: encode(2 * y)
+    assert not is_remote(engine)
+
+
+def test_an_answer_that_hangs_on_rounding_does_not_count_against_the_server(engine: Engine, server: Server) -> None:
+    server.reply = lambda y: encode(y + 1e-5)
+    run(engine, np.float32([[10.001] * 3]))
+    engine.check()
+    assert is_remote(engine)
+
+
+def test_the_server_gets_the_rows_of_a_batch_one_by_one(engine: Engine) -> None:
+    rows = engine.run_batch("fp32", *engine.manifest.largest_segment("edge"), [[X], [X]])
+    np.testing.assert_array_equal(rows, [[MARK * (X - 10)]] * 2)
 
 
 def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right(engine: Engine, server: Server) -> None:

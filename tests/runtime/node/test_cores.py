@@ -47,6 +47,14 @@ def done(run: Run, at_s: float) -> Any:
     return replace(computed(run.request_id, at_s - 0.001, at_s, [LOGITS]), worker=run.worker)
 
 
+def test_the_number_of_workers_follows_a_backend() -> None:
+    edge = edge_with(cores=1)
+    edge.handle(replace(tick(1.0), num_workers=3))
+    running = [run for number in range(5) for run in runs(edge.handle(work(number, 1.0, WHOLE, 0)))]
+    edge.handle(replace(tick(1.0), num_workers=1))
+    assert [len(runs(edge.handle(done(run, 1.01)))) for run in running] == [0, 0, 1]
+
+
 def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None:
     edge = edge_with(cores=2)
     outs = [edge.handle(work(number, 1.0, WHOLE, 0)) for number in range(3)]
