@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from gymnasium.wrappers.vector import TransformReward
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import save_file
 from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
@@ -51,14 +51,13 @@ log = logging.getLogger(__name__)
 
 SETTINGS = PPOConfig(
     network=NetworkConfig(value_size=128),
-    learning_rate=1.5e-3,
-    batch_size=2048,
+    batch_size=1024,
     n_epochs=1,
     n_steps=48,
     gamma=0.99,
-    gae_lambda=0.9,
+    gae_lambda=0.95,
     kappa=16.0,
-    entropy_coefficient=0.003,
+    entropy_coefficient=0.01,
 )
 NUM_AT_ONCE = 24
 """Worlds that are simulated together."""
@@ -148,16 +147,12 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
 class PairedPPO(PPO):
     """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add no noise.
 
-    They are also scaled for each world, so that the noise of a few worlds does not drown the small savings in the others.
     Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
     """
 
     def train(self) -> None:
         groups = self.rollout_buffer.advantages.reshape(-1, GROUP_SIZE)
         groups -= groups.mean(axis=1, keepdims=True)
-        worlds = self.rollout_buffer.advantages.reshape(self.n_steps, -1, NUM_ENVS)
-        noise = worlds.std(axis=(0, 2), keepdims=True)
-        worlds /= noise + 0.3 * np.median(noise) + 1e-9
         super().train()
 
 
@@ -201,17 +196,13 @@ class KeepBest(BaseCallback):
             save_file(arrays, self._path)
 
 
-def train_generalist(
-    profiles: Sequence[Profile], *, num_steps: int, num_worlds: int, num_judged: int, seed: int, path: Path, start: Path | None = None
-) -> PPO:
+def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds: int, num_judged: int, seed: int, path: Path) -> PPO:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
     drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed)), num_worlds)
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed, PairedPPO)
     fit_inputs(agent)
-    if start is not None:
-        scorer_of(agent).load(load_file(start))
     scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
@@ -226,20 +217,11 @@ def main() -> None:
     parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
-    parser.add_argument("--start", type=Path, help="weights to continue from")
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     profiles = [*map(shipped_profile, shipped_profiles()), *map(load_profile, given.profile)]
-    train_generalist(
-        profiles,
-        num_steps=given.steps,
-        num_worlds=given.worlds,
-        num_judged=given.judged,
-        seed=given.seed,
-        path=given.out,
-        start=given.start,
-    )
+    train_generalist(profiles, num_steps=given.steps, num_worlds=given.worlds, num_judged=given.judged, seed=given.seed, path=given.out)
 
 
 if __name__ == "__main__":

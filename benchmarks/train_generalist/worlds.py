@@ -116,9 +116,9 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
                 burst_s=deadline_s * between(1, 6),
             ),
             objective=Objective(
-                latency_per_s=(rng.random() < 0.75) * between(0.3, 3) / deadline_s,
-                miss=between(0.3, 3) if rng.random() < 0.7 else between(3, 300),
-                error=between(1, 50),
+                latency_per_s=(rng.random() < 0.85) * between(0.3, 3) / deadline_s,
+                miss=between(0.3, 3) if rng.random() < 0.6 else between(3, 300),
+                error=between(0.7, 30),
                 energy_per_joule=(between(0.0005, 0.04) if rng.random() < 0.8 else between(0.04, 3)) / device_s,
                 uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
             ),
