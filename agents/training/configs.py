@@ -62,19 +62,19 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     reward_scale: Positive = 0.1
     """It keeps misses within the quadratic part of the Huber loss.  The linear part would ignore rare ones, as a median does."""
     shaping: bool = True
-    learning_rate: Positive = 3e-3
-    final_learning_rate_fraction: Fraction = 0.02
-    buffer_size: AtLeastOne = 100_000
+    learning_rate: Positive = 1e-3
+    final_learning_rate_fraction: Fraction = 0.1
+    buffer_size: AtLeastOne = 50_000
     learning_starts: AtLeastOne = 2_000
     batch_size: AtLeastOne = 256
-    gradient_steps: AtLeastOne = 1
+    gradient_steps: AtLeastOne = 2
     """Per step of the vector environment."""
     gamma: Discount = 0.97
     target_update_interval: AtLeastOne = 4_000
     exploration_sharpness: Positive = 10.0
     """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
     exploration_initial: Fraction = 1.0
-    exploration_final: Fraction = 0.5
+    exploration_final: Fraction = 0.05
     exploration_fraction: Fraction = 0.5
     max_grad_norm: Positive = 10.0
 

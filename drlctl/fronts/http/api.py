@@ -104,7 +104,7 @@ class InferenceApi:
         if match is None:
             return await self._describe_all(self._client, path)
         version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
-        manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] is None)
+        manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] in (None, "config"))
         if is_inference:
             body = bytearray()
             try:
