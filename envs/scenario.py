@@ -367,7 +367,7 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
         return tables
     if base not in shipped_scenarios():
         raise InvalidConfig(f"{origin}: extends: {unknown_name('scenario', str(base), shipped_scenarios())}")
-    return changed(_load_tables(SCENARIO_DIR / f"{base}.toml"), tables)
+    return changed(_load_tables(SCENARIO_DIR / f"{base}.toml"), move_old_keys(tables))
 
 
 def changed(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:

@@ -107,14 +107,18 @@ def read_frames(source: str) -> Generator[VideoFrame]:
         raise InvalidDataset(f"{name} has no frame that can be decoded")
 
 
-def follow_frames(source: str) -> Generator[VideoFrame]:
+def follow_frames(source: str, is_live: bool | None = None) -> Generator[VideoFrame]:
     """Every frame of a recording once, or the newest frames of a live source without end.
 
-    A live source that is lost is opened again.  Raises like `read_frames`; for a live source, only before its first frame.
+    `is_live`: None to find that out.  A live source that is lost is opened again.
+    Raises like `read_frames`; for a live source, only before its first frame.
     """
     frames = read_frames(source)
     first = next(frames)
-    if first.is_live:
+    if is_live is None and first.is_live:
+        is_live = True
+        log_state("the video counts as live, so frames may be dropped; --recording answers each once", {})
+    if is_live:
         yield from _keep_newest(source, first, frames)
         return
     with closing(frames):

@@ -78,6 +78,14 @@ def command(
         int | None,
         typer.Option(min=1, help="Number of requests [default: 2000 with --rate, and all frames of a video].", show_default=False),
     ] = None,
+    is_live: Annotated[
+        bool | None,
+        typer.Option(
+            "--live/--recording",
+            help="Follow a video's newest frames without end, or answer each frame once [default: found out].",
+            show_default=False,
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Send a picture, arrays or a video through a running system.
@@ -97,10 +105,10 @@ def command(
     )
     options["tensors"] = output is not None
     with Client(address) as client:
-        if is_video(data):
+        if is_video(data) or is_live is not None:
             if rate is not None or output is not None:
                 raise typer.BadParameter("--rate and --output are for a single input, not for a video")
-            _print_frames(client, data, options, count)
+            _print_frames(client, data, options, count, is_live)
         if rate is not None:
             _summarise(client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options), count or DEFAULT_COUNT, as_json)
         try:
@@ -116,14 +124,14 @@ def command(
     raise typer.Exit(0 if answer.outcome.status == "ok" else 1)
 
 
-def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None) -> NoReturn:
+def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
     from drlctl.fronts.video import answer_frames
     from drlctl.runtime.host.logs import configure
 
     configure()
     totals = Counter[str]()
-    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options)) as lines:
+    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options, is_live)) as lines:
         for line in itertools.islice(lines, count):
             print_line(line)
             totals["failed" if line["status"] != "ok" else "computed" if line["reused"] == "no" else "reused"] += 1

@@ -14,14 +14,14 @@ from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.video import VideoFrame, follow_frames
 
 
-def answer_frames(client: Client, source: str, options: RequestOptions) -> Generator[dict[str, object]]:
+def answer_frames(client: Client, source: str, options: RequestOptions, is_live: bool | None = None) -> Generator[dict[str, object]]:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 
     Of a live source, only the newest are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
-    with closing(follow_frames(source)) as frames:
+    with closing(follow_frames(source, is_live)) as frames:
         for frame in frames:
             yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, manifest, frame, options)}
 

@@ -74,6 +74,10 @@ class Engine:
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
         self.num_threads = 1
         self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
+        self._refusal = ""
+        if self._backend_config and self.manifest.models:
+            self._backend_config = None
+            self._refusal = "a backend cannot compute a combined task; give --backend MODEL=URL for the other models only"
         self.backend: BackendSession | None = None
         self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
         self._weights: dict[str, _Weights] = {}
@@ -109,7 +113,7 @@ class Engine:
     @property
     def fallback(self) -> str:
         """Why a backend or an accelerator is not in use; empty if none has failed."""
-        return max((runner.session.fallback for runner in self._sessions.copy().values()), default="")
+        return self._refusal or max((runner.session.fallback for runner in self._sessions.copy().values()), default="")
 
     def check(self) -> None:
         """Check the backend, and try failed accelerators again. It may take seconds."""

@@ -137,7 +137,7 @@ def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = 
     devices = [one for one in recorded if one.name in names and one.requests[0].observation.model == released.model]
     if only_connected:
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
-    if devices := _choose_devices(devices):
+    if devices := _choose_devices(devices, notices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
         for device in devices:
             device.watch_slow_edges(reference.host_full_model_s)
@@ -188,7 +188,7 @@ def read_timelines(site: Path) -> list[Timeline]:
     return [one for one in timelines if one.requests[-1].at_s >= newest_s - STALE_S]
 
 
-def _choose_devices(recorded: Sequence[Timeline]) -> list[Timeline]:
+def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Timeline]:
     """The devices that are simulated; none if there are too few requests."""
 
     def has_choice(request: Recorded) -> bool:
@@ -197,8 +197,10 @@ def _choose_devices(recorded: Sequence[Timeline]) -> list[Timeline]:
     devices = [one for one in recorded if sum(map(has_choice, one.requests)) >= FEWEST_OF_DEVICE]
     if sum(len(one.requests) for one in devices) < FEWEST_REQUESTS:
         return []
-    usual_gap_s = median_low(one.gaps_s.mean() for one in devices)
-    return sorted((one for one in devices if one.gaps_s.mean() <= QUIET_FACTOR * usual_gap_s), key=lambda one: one.name)
+    gaps_s = {one: fmean(sorted(one.gaps_s)[:-1]) for one in devices}  # one pause does not make a device quiet
+    chosen = [one for one in devices if gaps_s[one] <= QUIET_FACTOR * median_low(gaps_s.values())]
+    notices += [f"left out: device {one.name} has too few requests, and counts only as load" for one in recorded if one not in chosen]
+    return sorted(chosen, key=lambda one: one.name)
 
 
 def _is_usable(site: Path, device: str, notices: list[str]) -> bool:

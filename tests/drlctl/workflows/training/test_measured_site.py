@@ -20,7 +20,8 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.site.folder import measured_dir
 from drlctl.site.members import changing_members
-from drlctl.workflows.training.measured_site import measured_site, read_timelines
+from drlctl.workflows.profiles.recorded_world import Timeline
+from drlctl.workflows.training.measured_site import _choose_devices, measured_site, read_timelines
 from drlctl.workflows.training.site_offer import may_offer
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
@@ -51,6 +52,7 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
     assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
     assert "other models and devices use 10% of an edge" in found.notices[-1], "0.4 of 4 cores"
     assert mean_rate_per_s(scenario.background) > 0
+    assert any(notice.startswith("left out: device quiet") for notice in found.notices)
 
     released = found.policy.bundle
     catalogue = released.manifest.cost_model
@@ -74,3 +76,9 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
 def test_wrong_options_are_named(tmp_path: Path, run_here: RunHere, line: str, code: int, text: str) -> None:
     done = run_here(*line.split(), cwd=tmp_path)
     assert (done.returncode, text in done.stderr) == (code, True), done.stderr
+
+
+def test_a_device_that_goes_on_after_a_pause_is_not_quiet() -> None:
+    burst_s = np.arange(60) * 0.01
+    devices = [Timeline(requests_at(burst_s)), Timeline(requests_at(np.append(burst_s, 40.0)))]
+    assert _choose_devices(devices, []) == devices

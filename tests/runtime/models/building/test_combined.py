@@ -15,6 +15,7 @@ from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.inference.answers import class_probabilities
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own, build_task, ensure_model
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -87,3 +88,9 @@ def test_models_for_tables_are_combined_too_but_not_with_others(folder: Path) ->
         build_task("twice", ["large", "large"], 0.0, folder)
     with pytest.raises(InvalidConfig, match="a name of its own"):
         build_task("large", ["small", "large"], 0.0, folder)
+
+
+def test_a_backend_for_a_task_is_reported_and_not_used(folder: Path) -> None:
+    engine = Engine(build_task("colours", ["odd", "small", "large"], 0.0, folder), backend=BackendConfig(urls={"": "http://127.0.0.1:9"}))
+    engine.preload()
+    assert (engine.backend, "combined task" in engine.fallback) == (None, True)
