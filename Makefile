@@ -38,8 +38,8 @@ quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random 
 	@DRLCTL_SEEDS=0.05 $(BIN)/python -m pytest -n 2 -m "not slow" --hypothesis-profile=quick --durations=20 --durations-min=1 $(ARGS)
 
 soak: $(STAMP)  ## messages and faults from SEEDS=20 times as many seeds as in the tests
-	@echo "== pytest tests/runtime/faults with $(SEEDS) times the seeds"
-	@DRLCTL_SEEDS=$(SEEDS) $(BIN)/python -m pytest -n 2 tests/runtime/faults $(ARGS)
+	@echo "== the tests of faults, with $(SEEDS) times the seeds"
+	@DRLCTL_SEEDS=$(SEEDS) $(BIN)/python -m pytest -n 2 tests/runtime/faults tests/drlctl/site/test_any_order.py $(ARGS)
 
 providers: $(OPENVINO)/.installed  ## the tests of execution providers, with OpenVINO as the second one
 	@echo "== pytest with OpenVINO $(ARGS)"

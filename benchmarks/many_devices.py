@@ -38,6 +38,7 @@ from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import read_token
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.profiling.profile import load_profile
 from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -78,11 +79,15 @@ class SimulatedDevice:
         self.release = messages.ReleaseView()
         self.hidden_slowdown = 1.0
         self.error = ""
-        self.num_reports = 0
+        self.num_reports = self.num_requests = 0
+        self.is_active = True
+        self._condition = Condition(instance=name)
 
     def step(self, now_s: float) -> None:
         """Read what has arrived, ask for the next part of a release, and report."""
-        self._is_member = self._is_member or self._follower.send(to_frames(messages.MembershipQuery(request_id=0)))
+        self._is_member = self._is_member or self._follower.send(to_frames(messages.MembershipQuery(request_id=0, number=0)))
+        while (frames := self._follower.recv()) is not None:
+            self._condition = replace(self._condition, membership=getattr(from_frames(frames)[0], "number", 0))
         while (frames := self._node.recv()) is not None:
             message, tensors = from_frames(frames)
             if isinstance(message, messages.Rollout):
@@ -91,7 +96,10 @@ class SimulatedDevice:
                 assert isinstance(message, messages.Chunk), message
                 self._take(tensors[0].tobytes())
         self._follow()
-        self.num_reports += self._node.send(to_frames(self._report(now_s)))
+        report = self._report(now_s)
+        if self._node.send(to_frames(report)):
+            self.num_reports += 1
+            self.num_requests += len(report.ended)
 
     def _take(self, data: bytes) -> None:
         self._is_asking = False
@@ -120,7 +128,7 @@ class SimulatedDevice:
         used = self._digests[self.release.held[1]] if turn is not None and turn.is_candidates else digest
         ended, origins = [], []
         self._next_at_s = self._next_at_s if digest else now_s + self._random.expovariate(self._rate_per_s)
-        while digest and self._next_at_s <= now_s:
+        while self.is_active and digest and self._next_at_s <= now_s:
             seen = replace(self._seen, request_id=next(self._ids), deadline_s=self._model.deadline_s)
             ended.append(ended_of(seen.request_id, self._outcome()))
             origin = messages.DecisionOrigin(observation=seen, reason="policy", digest=used, age_s=now_s - self._next_at_s)
@@ -137,9 +145,10 @@ class SimulatedDevice:
             links=self._seen.links,
             ended=tuple(ended[: messages.feedback.MAX_ENDED]),
             origins=tuple(origins[: messages.feedback.MAX_ENDED]),
-            policy=messages.PolicyView(error=self.error, controller="connected"),
+            policy=messages.PolicyView(controller="connected"),
             software=SOFTWARE_VERSION,
             release=self.release,
+            condition=self._condition,
             drift=(drift, replace(drift, part="latency")),
         )
 
@@ -263,7 +272,7 @@ def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[Rollo
         "all connect and fetch the policy",
         lambda _: steps.metrics["drlctl_devices"] == len(devices) and all(device.release.present for device in devices),
     )
-    assert steps.metrics["drlctl_drifting_devices"] == 0, "no device has become slower yet"
+    assert steps.metrics["drlctl_problems drift"] == 0, "no device has become slower yet"
     slow = devices[-NUM_SLOW:]
     for device in slow:
         device.hidden_slowdown = SLOWDOWN
@@ -273,10 +282,16 @@ def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[Rollo
     order("trial")
     steps.run("all fetch a candidate", lambda _: all(len(device.release.held) == 2 and device.rollout.turn for device in able))
     steps.run("all report in its trial", lambda took_s: took_s >= STEADY_S + stay_s)
-    steps.run(f"rest until {len(slow)} drifts are noticed", lambda _: steps.metrics["drlctl_drifting_devices"] == len(slow))
+    steps.run(f"rest until {len(slow)} drifts are noticed", lambda _: steps.metrics["drlctl_problems drift"] == len(slow))
     number = order("direct")
     steps.run("all use a new release", lambda _: all(device.release.present == number for device in able))
-    assert steps.metrics["drlctl_troubled_devices"] == 1, "one device cannot load it"
+    assert steps.metrics["drlctl_problems release"] == 1, "one device cannot load it"
+    for device in devices:
+        device.is_active = False
+    num_sent = sum(device.num_requests for device in devices)
+    counter = "drlctl_request_cost_count"
+    steps.run("all rest", lambda took_s: steps.metrics[counter] == num_sent or took_s > 30)
+    print(f"the controller has counted {steps.metrics[counter]:.0f} of {num_sent} requests")
 
 
 if __name__ == "__main__":

@@ -121,6 +121,9 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
                 stack.enter_context(filelock.FileLock(path, mode=0o600, blocking=wait))
             except filelock.Timeout:
                 raise BlockingIOError(errno.EAGAIN, "another process has the lock", str(path)) from None
+            except OSError as exc:
+                if exc.errno not in (errno.EROFS, errno.ENOSPC):  # on such a disk, the block can still read
+                    raise
         yield
 
 
@@ -155,6 +158,34 @@ def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] 
         raise error(f"cannot read {what} from {path}: {exc.strerror}{advice}") from exc
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise error(f"{path} is not {what}: {exc}{advice}") from exc
+
+
+def spare_of(path: Path) -> Path:
+    """The second copy of a file that a machine needs for its start."""
+    return path.with_suffix(".spare")
+
+
+def write_if_changed(path: Path, data: bytes) -> None:
+    """Write a file atomically, unless it has this content. Raises OSError."""
+    with contextlib.suppress(OSError):
+        if path.read_bytes() == data:
+            return
+    write_atomically(path, data)
+
+
+def write_with_spare(path: Path, data: bytes) -> None:
+    """Write a file and its second copy. Raises OSError."""
+    write_if_changed(path, data)
+    write_if_changed(spare_of(path), data)
+
+
+def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str) -> T | None:
+    """Like `read_json`, but from the second copy if the first is damaged. None if both are missing."""
+    copies = [each for each in (path, spare_of(path)) if each.exists()]
+    for each in copies:
+        with contextlib.suppress(error):
+            return read_json(each, kind, what, error=error)
+    return read_json(copies[0], kind, what, error=error, fix=fix) if copies else None
 
 
 def cache_dir() -> Path:

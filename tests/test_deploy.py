@@ -14,7 +14,11 @@ import yaml
 
 from drlctl.cli import app
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.services import Unit, controller_unit, node_unit, unit_text
+from drlctl.operate.services import Unit, controller_unit, node_unit
+from drlctl.operate.systemd_units import unit_text
+from drlctl.runtime.inference.providers import BackendConfig
+from drlctl.site.first_boot import FirstBoot, save_first_boot
+from drlctl.site.machine import NodeOptions
 
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "examples" / "deploy"
@@ -62,6 +66,23 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
         (tmp_path / unit.file_name).write_text(unit_text(unit, "root"))
     done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True, check=False)
     assert [line for line in done.stderr.splitlines() if "drlctl" in line] == []
+
+
+@pytest.mark.parametrize(
+    ("options", "readable", "has_devices"),
+    [
+        (NodeOptions(data={"net": "/home/shop/photos"}), "/home/shop/photos", True),
+        (NodeOptions(data={"net": "/root/photos"}, train_on="cpu:2"), "/root/photos", False),
+        (NodeOptions(code_dir="/home/shop/code", providers=("cuda",)), "/home/shop/code", True),
+        (NodeOptions(allowed_policies=("/home/shop/own.py:Rule",)), "/home/shop/own.py", False),
+        (NodeOptions(backend=BackendConfig(token_file="/home/shop/token")), "/home/shop/token", False),
+    ],
+)
+def test_the_unit_follows_from_the_options(tmp_path: Path, options: NodeOptions, readable: str, has_devices: bool) -> None:
+    save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cpu",)).changed(options)))
+    lines = unit_text(node_unit(tmp_path), "shop").splitlines()
+    assert f'BindReadOnlyPaths=-"{readable}"' in lines
+    assert ("PrivateDevices=yes" not in lines) == has_devices
 
 
 def test_alerts_name_metrics_that_exist() -> None:

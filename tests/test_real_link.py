@@ -16,9 +16,8 @@ import pytest
 
 from benchmarks.network import Network, Site, become_device, why_impossible
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import ControllerReport, Decision, Outcome, StatusQuery
+from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.transport.session import Session
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import until
@@ -66,14 +65,13 @@ def far_controller(site: Site, _: Path) -> None:
         assert_by_policy(outcomes)
         numbers = itertools.count()
         until(lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes), LIMIT_S)
-        kept = ArtifactStore(site.work / "device/files", 0)
-        name = f"device release of {split_address(site.address('controller'))[1]}"
-        until(lambda: b'"number":3' in (kept.read(kept.named(name)) or b""), LIMIT_S)
+        (record,) = site.work.glob("device/files/*.json")
+        until(lambda: ReleaseRecord(record).last.number == 3, LIMIT_S)
     site.network.set_link(20, loss=1.0)
     site.start_node("device")
     with site.client() as device:
         assert_by_policy([device.infer(MODEL, IMAGE, LIMIT_S)])
-        assert device.status().policy.trouble.startswith("does not reach its controller")
+        assert device.status().policy.controller == "unreachable"
         assert device.status().policy.digests == second
 
 

@@ -111,7 +111,9 @@ def command(
     )
     try:
         if service:
-            services.install(prepare())
+            from drlctl.operate.systemd_units import install
+
+            install(prepare())
             _print_ready(folder, f"as {' and '.join(unit.file_name for unit in units)}", " --service")
         else:
             services.run_units(prepare, lambda: _print_ready(folder, "until Ctrl-C"), node if is_node_unchanged else None)
@@ -126,6 +128,7 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
     from drlctl.operate.founding import new_token, page_address
     from drlctl.site.description import read_site_scenario
+    from drlctl.site.folder import describe_disk
     from drlctl.site.members import read_members
 
     members = read_members(folder)
@@ -133,7 +136,7 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     note(*read_site_scenario(folder).topology.emulation_notice())
     print_text("Settings: `drlctl release --describe` prints them")
     print_text(f"Live page: {page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
-    for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 else ():
+    for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 and not describe_disk(folder, "") else ():
         print_text()
         print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
         print_join_line(new_token(folder, tier, VALID_HOURS * 3600)[0] + options)

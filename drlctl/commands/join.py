@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -22,6 +22,10 @@ from drlctl.commands.options import (
 )
 from drlctl.console.output import note
 
+if TYPE_CHECKING:
+    from drlctl.site.first_boot import FirstBoot
+    from drlctl.site.machine import Machine
+
 
 def command(
     token: Annotated[
@@ -33,6 +37,12 @@ def command(
         ),
     ] = "",
     service: ServiceOption = False,
+    image: Annotated[
+        bool,
+        typer.Option(
+            "--image", help="Prepare a card that will be copied: each copy joins at its first start. Give a token with enough uses."
+        ),
+    ] = False,
     name: MachineNameOption = "",
     controller: Annotated[
         str, typer.Option(metavar="HOST", help="Name or address of the controller's host, as seen from here [default: those in the token].")
@@ -84,15 +94,16 @@ def command(
     from msgspec.structs import replace
 
     from drlctl.operate import services
-    from drlctl.operate.joined_node import http_address, node_config, pages_of, run_machine
+    from drlctl.operate.joined_node import run_machine
+    from drlctl.operate.systemd_units import install
     from drlctl.policy.choosers import allow_policy
-    from drlctl.runtime.errors import InvalidInput
     from drlctl.runtime.files import machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.messages import TIERS
     from drlctl.runtime.training.data.allowed import DATASET
-    from drlctl.site.machine import NodeOptions, check_host, join, machine_name, read_machine, save_machine
+    from drlctl.site.first_boot import FirstBoot, save_first_boot
+    from drlctl.site.machine import NodeOptions, check_host, machine_name
     from drlctl.site.tokens import decode_token
 
     configure()
@@ -101,13 +112,10 @@ def command(
     for host in filter(None, (controller, address)):
         check_host(host)
     allowed = tuple(allow_policy(target) for target in policies or () if target)
-    if service:
+    if service and not image:
         services.check_systemd()
     if token and decode_token(token).tier in TIERS:
         require_posix()
-    machine = join(folder, decode_token(token), machine_name(name), controller) if token else read_machine(folder)
-    if machine is None:
-        raise InvalidInput("this machine has not joined a site: give the token that `drlctl init` or `drlctl token new` prints")
     given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None, backend=servers)
     given = replace(given, data=named_paths(filter(None, data)) if data else None, train_on=train_on)
     if allow_network:
@@ -116,19 +124,50 @@ def command(
         given = replace(given, allowed_policies=allowed)
     if policies or allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
         given = replace(given, code_dir=str(Path.cwd()))
-    changed = replace(machine, options=machine.options.changed(given), controller_host=controller or machine.controller_host)
-    if changed.is_person and given == NodeOptions() and not service:
-        save_machine(folder, changed)
-        note(f"you are the {changed.membership.tier} {changed.membership.name} of the site at {changed.controller_host}")
-        return
-    node_config(folder, changed)
-    pages = pages_of(folder, changed)
-    if changed != machine:
-        save_machine(folder, changed)
-    note(f"this machine is in the site at {changed.controller_host}, as {changed.membership.tier} with the name {changed.membership.name}")
-    if pages is not None and changed.membership.tier == "device":
-        note(f"it takes requests at http{'s' if pages.certificate else ''}://{http_address(changed)}/v2/models/NAME/infer")
-    if not service:
-        raise typer.Exit(run_machine(folder, changed, exit_with_parent=exit_with_parent))
-    services.install([services.node_unit(folder)])
-    note("it runs as drlctl-node.service, also after a boot")
+    if image:
+        decode_token(token)
+        save_first_boot(folder, FirstBoot(token, name and machine_name(name), controller, given))
+        note("each copy joins at its next start; switch this machine off, and copy its card")
+    else:
+        machine = _enrol(folder, FirstBoot(token, name, controller, given), needs_node=service or given != NodeOptions())
+        if machine.is_person:
+            return
+        if not service:
+            raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
+    if service:
+        install([services.node_unit(folder)], starts=not image)
+        note("it runs as drlctl-node.service, also after a boot")
+
+
+def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
+    """Join if there is a token, save the new options, and say where the machine is."""
+    from msgspec.structs import replace
+
+    from drlctl.operate.joined_node import node_config, pages_of
+    from drlctl.runtime.errors import InvalidInput
+    from drlctl.site.first_boot import FIRST_BOOT_NAME, read_first_boot
+    from drlctl.site.machine import join, read_machine, save_machine
+    from drlctl.site.tokens import decode_token
+
+    kept = read_first_boot(folder)
+    token = given.token or kept.token
+    known = (
+        join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller) if token else read_machine(folder)
+    )
+    if known is None:
+        raise InvalidInput(
+            f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"
+        )
+    options = known.options.changed(kept.options).changed(given.options)
+    machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
+    if needs_node or not machine.is_person:
+        node_config(folder, machine)
+    pages = pages_of(folder, machine)
+    if machine != known:
+        save_machine(folder, machine)
+    if kept.token:
+        (folder / FIRST_BOOT_NAME).unlink()
+    note(f"this machine is in the site at {machine.controller_host}, as {machine.membership.tier} with the name {machine.membership.name}")
+    if pages is not None and machine.membership.tier == "device":
+        note(f"it takes requests at http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer")
+    return machine

@@ -17,11 +17,17 @@ def command(
     """Remove a machine or a person from its site, everywhere.  Run it on the controller's host.
 
     All other machines end their connections with it, the controller tells it nothing more, and its token is revoked.
-    A machine that does not reach the controller now hears of it when it is back.  The removed machine keeps the models that it has.
+    The command waits 10 s for their confirmation.  If one is missing, the exit code is 1, and that machine hears of it when it is back.
+    The removed machine keeps the models that it has.
     """
+    from drlctl.operate.removing import wait_for_confirmation
     from drlctl.site.folder import site_dir
     from drlctl.site.members import changing_members
 
-    with changing_members(site or site_dir()) as members:
+    site = site or site_dir()
+    with changing_members(site) as members:
         machine = members.remove(name)
-    note(f"the {machine.tier} {machine.name} is removed")
+    if missing := wait_for_confirmation(site, machine):
+        note(f"the removal of {name} is saved, but NOT CONFIRMED by {', '.join(missing)}; `drlctl status` says why")
+        raise typer.Exit(1)
+    note(f"the {machine.tier} {name} is removed, and its peers have confirmed that")

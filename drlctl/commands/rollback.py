@@ -2,21 +2,40 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import typer
+
 from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.commands.rollout_text import WaitOption, follow_order
-from drlctl.console.output import note
+from drlctl.console.output import note, print_json
 
 
-def command(wait: WaitOption = True, site: SiteOption = None, as_json: JsonOption = False) -> None:
+def command(
+    to_backup: Annotated[
+        bool, typer.Option("--to-backup", help="After a restore: let the machines give up the changes that the backup lacks.")
+    ] = False,
+    wait: WaitOption = True,
+    site: SiteOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Go back to a site's previous release, with its settings.
 
     Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
     """
     from drlctl.site.description import list_changes, read_description
     from drlctl.site.folder import site_dir
+    from drlctl.site.members import changing_members
     from drlctl.site.releases import order_rollback
 
     site = site or site_dir()
+    if to_backup:
+        with changing_members(site) as members:
+            names = members.give_up_lost_changes()
+        note(f"{len(names)} machine(s) were ahead of the controller, and follow it again; `drlctl status` shows how far they are")
+        if as_json:
+            print_json({"machines": names})
+        return
     before = read_description(site)
     release, order = order_rollback(site)
     note(f"back to release {release.number}: {release.label}", *list_changes(before, release.description).values())

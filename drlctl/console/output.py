@@ -5,6 +5,7 @@ With `--json` stdout carries one JSON value and nothing else.  Without a termina
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 from collections.abc import Iterable
@@ -61,8 +62,9 @@ def note(*lines: str) -> None:
     """Print lines on stderr: wrapped on a terminal, with the time of day elsewhere."""
     for text in map(printable, lines):
         line = wrapped(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
-        sys.stderr.write(line + "\n")
-    sys.stderr.flush()
+        with contextlib.suppress(OSError):  # the log may be on a full disk
+            sys.stderr.write(line + "\n")
+            sys.stderr.flush()
 
 
 class ProgressLine:

@@ -82,6 +82,11 @@ class Candidate:
         """How far it is."""
         return "fetching" if self.trial is None else "trial"
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether nodes are yet to fetch it, or no device has requests for its trial."""
+        return self.trial is None or len(self.silent) == len(self._counted_at_s)
+
     def find_silent(self, devices: Collection[str], at_s: float) -> None:
         """Set `silent`, given the names of the connected devices."""
         if self.trial is not None:

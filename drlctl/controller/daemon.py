@@ -30,8 +30,9 @@ from drlctl.controller.release_keeper import ReleaseKeeper
 from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.shares import TimeShares
-from drlctl.controller.summary import troubles_of, with_devices
-from drlctl.controller.supervisor import Supervisor
+from drlctl.controller.summary import with_devices
+from drlctl.controller.supervisor import SILENT_S, Supervisor
+from drlctl.monitoring.health import blame
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.systemd import notifying
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
@@ -39,6 +40,7 @@ from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.signals import stopping_on_signals
 from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
@@ -52,8 +54,10 @@ from drlctl.runtime.messages import (
     Ping,
     Pong,
     Refused,
+    Rollout,
     StatusQuery,
 )
+from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
@@ -61,7 +65,7 @@ from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
 from drlctl.site.folder import measured_dir
 from drlctl.site.members import read_members
-from drlctl.site.registry import Registry
+from drlctl.site.registry import Registry, SiteFacts
 from drlctl.site.relay import Relay
 
 log = logging.getLogger(__name__)
@@ -92,7 +96,7 @@ class Daemon:
         members = read_members(site)
         self._listen = members.listen
         self._keys = site / "keys"
-        self._pages = PagesConfig(address=members.http, keys=self._keys, certificate=self._keys / "http.pem")
+        self._pages = PagesConfig(address=members.http, keys=self._keys, hosts=members.public_hosts)
         if members.has_open_pages:
             self._pages = PagesConfig(address=members.http)
         self._page = ""
@@ -110,7 +114,7 @@ class Daemon:
         self._releases = ReleaseKeeper(self._source, self._supervisor, self._waker.wake)
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._is_stopping = False
-        self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
+        self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
 
     def run(self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False) -> None:
         """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
@@ -156,11 +160,9 @@ class Daemon:
             "pid": os.getpid(),
             "policies": self._list_policies(),
             "decisions": self.metrics.decisions.totals(),
-            "troubles": troubles_of(self._supervisor, self._registry),
-            "limits": self.metrics.limits.sentences(time.monotonic()),
+            "problems": msgspec.to_builtins(list(dict.fromkeys(self._supervisor.find_problems(time.monotonic())))),
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "software": SOFTWARE_VERSION,
-            "upgrades": self._other_versions.sentences(time.monotonic()),
             "rollout": msgspec.to_builtins(self._supervisor.view),
         }
 
@@ -169,7 +171,7 @@ class Daemon:
         self.metrics.set_policies(self._list_policies())
         self.metrics.drift(self._supervisor.drift.values())
         self.metrics.set_goals(self._supervisor.goals)
-        self.metrics.troubled.set(len(troubles_of(self._supervisor, self._registry)))
+        self.metrics.set_problems(self._supervisor.find_problems(time.monotonic()))
         return self.metrics.exposition()
 
     # ------------------------------------------------------------ the loop
@@ -197,14 +199,30 @@ class Daemon:
         if number := router.take_num_displaced():
             self.metrics.limits.reach("files", self._ticked_at_s, number)
         self._follow_members(router)
+        if self._ticked_at_s - self._started_at_s > SILENT_S:  # the nodes have had time to connect
+            self._supervisor.tell_problems(self._ticked_at_s)
         self._releases.check()
         self._releases.save()
 
     def _follow_members(self, router: Router) -> None:
-        """Tell the machines of a site what has changed for them, and forget the removed ones."""
-        for change in self._registry.changes(has_direct_route=self._supervisor.loaded.scenario.topology.has_direct_route):
+        """Tell the machines of a site what has changed for them, forget the removed ones, and find the problems of the others."""
+        at_s = self._ticked_at_s
+        loaded = self._supervisor.loaded
+        heard = {report.name for report in self._supervisor.holdings.reports}
+        clouds = frozenset(one.name for one in self._registry.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S)
+        self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, clouds - heard))
+        for change in self._registry.changes():
             self._send(router, *change)
-        self._supervisor.forget(self._registry.removed)
+        self._supervisor.forget(set(self._registry.removed))
+        problems = [
+            *self._registry.find_problems(heard),
+            *(Problem("upgrade", "controller", text) for text in self._other_versions.sentences(at_s)),
+        ]
+        assert router.gatekeeper is not None, "the router has keys"
+        host, refused_at_s = router.gatekeeper.last_refusal
+        if at_s - refused_at_s < SILENT_S:
+            problems.append(blame("key", host, "connects with an unknown key; if it joined after a restored backup, give it a new token"))
+        self._supervisor.outer_problems = problems
 
     def _serve(self, router: Router) -> None:
         for _ in range(BATCH):
@@ -233,10 +251,7 @@ class Daemon:
         holder = router.sender
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
-            self._follow_members(router)  # a command on this host may have added the machine a moment ago
-            self._send(router, peer, self._registry.answer(holder, message, peer, router.sender_host))
-            self._follow_members(router)  # so that its peers know a new machine before it connects
-            self._relay.connect(router, holder.name, peer)
+            self._answer_member(router, holder, peer, message)
         elif refusal := self._registry.refusal(holder, message):
             self._refuse(router, peer, message, refusal)
         elif isinstance(message, DeviceCall | DeviceAnswer):
@@ -249,12 +264,10 @@ class Daemon:
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
             self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
-            self._send(router, peer, self._supervisor.rollout(sender))
-            self._roll_out(router)
+            self._answer_report(router, sender, message)
         elif isinstance(message, NodeReport) and not payload.specs:
             self._supervisor.read_node(sender, message, self._ticked_at_s)
-            self._send(router, peer, self._supervisor.rollout(sender))
-            self._roll_out(router)
+            self._answer_report(router, sender, message)
         elif isinstance(message, ChunkQuery) and not payload.specs:
             self._files.ask(sender.device_id, peer, message)
         elif isinstance(message, Ping) and not payload.specs:
@@ -262,6 +275,23 @@ class Daemon:
         else:
             text = f"a controller takes reports and queries without tensors, got {type(message).__name__} with {len(payload.specs)}"
             self._refuse(router, peer, message, text)
+
+    def _answer_member(self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery) -> None:
+        if (answer := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
+            self._send(router, peer, answer)
+        for change in self._registry.changes(only_servers=True):  # so that they know a new machine before it connects
+            self._send(router, *change)
+        if isinstance(query, MembershipQuery) and query.number is not None:
+            self._relay.connect(router, holder.name, peer)
+
+    def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
+        """A node without any release gets one, even if it is ahead."""
+        self._registry.confirm(sender.device_id, report.condition.membership)
+        self._send_rollout(router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.rollout(sender))
+        self._roll_out(router)
+
+    def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout) -> None:
+        self._send(router, connection, Rollout() if self._registry.is_ahead(key) else rollout)
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:
@@ -276,11 +306,12 @@ class Daemon:
             return
         if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):
             self._releases.save()
-            for connection in self._supervisor.holdings.servers():
-                self._send(router, connection, rollout)
+            self._follow_members(router)
+            for key, connection in self._supervisor.holdings.servers():
+                self._send_rollout(router, key, connection, rollout)
         self._rollout = rollout
-        for device in self._supervisor.devices.values():
-            self._send(router, device.sender.connection, self._supervisor.rollout(device.sender))
+        for key, device in self._supervisor.devices.items():
+            self._send_rollout(router, key, device.sender.connection, self._supervisor.rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
         own = ControllerReport(
@@ -290,9 +321,9 @@ class Daemon:
             decisions=self.metrics.decisions.totals(),
             page=self._page,
             software=SOFTWARE_VERSION,
-            upgrades=self._other_versions.sentences(self._ticked_at_s),
+            unconfirmed=self._registry.list_unconfirmed(),
         )
-        return with_devices(own, self._supervisor, self._registry, self._ticked_at_s)
+        return with_devices(own, self._supervisor, self._ticked_at_s)
 
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
         """Refuse a valid message that is not for a controller, if it has a request id."""

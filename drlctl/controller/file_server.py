@@ -10,9 +10,10 @@ import numpy as np
 
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.runtime.messages import CHUNK_BYTES, Chunk, ChunkQuery, NotHere
+from drlctl.runtime.messages import Chunk, ChunkQuery, NotHere
+from drlctl.runtime.messages.artifacts import MAX_ASKED_CHUNKS
 
-MAX_READS = 4
+MAX_READS = 2 * MAX_ASKED_CHUNKS
 """Most queries of one key that wait.  Further ones are dropped, so that other nodes need not wait behind them.  Nodes repeat them."""
 
 
@@ -48,7 +49,7 @@ class FileServer:
         """Those that are ready."""
         while self._thread.done:
             asker, answer = self._thread.done.popleft()
-            self._num_reads -= Counter([asker])  # which also removes a count of 0
+            self._num_reads[asker] -= 1
             yield answer
 
     def close(self) -> None:
@@ -57,7 +58,7 @@ class FileServer:
 
     def _read(self, job: _Question) -> FileAnswer:
         query = job.query
-        part = self._store.read_part(query.sha256, query.offset, CHUNK_BYTES)
+        part = self._store.read_part(query.sha256, query.offset, query.max_bytes)
         if part is None:
             return FileAnswer(job.connection, NotHere(sha256=query.sha256), [])
         chunk = Chunk(sha256=query.sha256, offset=query.offset, num_bytes=part.num_bytes)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from drlctl.controller.starts import Starts
 from drlctl.runtime.messages import TIERS, NodeReport, Tier
-from drlctl.runtime.messages.releases import is_behind
+from drlctl.runtime.messages.health import Condition, Problem
+from drlctl.runtime.messages.releases import KILLS, is_behind
 
 MAX_NODES = 4000
 """Further nodes get the releases, but nobody waits for them."""
@@ -33,17 +36,19 @@ class Holdings:
 
     def __init__(self) -> None:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
+        self._starts = defaultdict[str, Starts](Starts)
+        """By the id of a node.  They outlast its silences."""
         self._started_at_s: float | None = None
         self._awaited_since_s: float | None = None
         self._most_since_s: float | None = None
 
-    def read(self, node_id: str, connection: bytes, report: NodeReport, forget_at_s: float) -> bool:
+    def read(self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float) -> bool:
         """Take in a report; False if there is no room for its node.
 
         `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again.
         """
         key = (node_id, report.tier)
-        if key not in self._nodes:  # a node without a name of its key has another connection once it has started
+        if key not in self._nodes and node_id.startswith("connection"):  # such a node has another connection once it has started
             starting = (report.name, report.tier, 0)
             self._nodes = {
                 other: heard
@@ -52,6 +57,7 @@ class Holdings:
             }
         if key in self._nodes or len(self._nodes) < MAX_NODES:
             self._nodes[key] = _Heard(report, connection, forget_at_s)
+            self._starts[node_id].hear(report, at_s)
         return key in self._nodes
 
     def tick(self, at_s: float) -> None:
@@ -62,6 +68,11 @@ class Holdings:
     def forget(self, node_ids: Collection[str]) -> None:
         """Forget these nodes now."""
         self._nodes = {key: heard for key, heard in self._nodes.items() if key[0] not in node_ids}
+
+    def find_problems(self, at_s: float) -> Iterator[Problem]:
+        """Restarts and doubled keys.  Any thread may call it."""
+        for (node_id, _), heard in self._nodes.copy().items():
+            yield from self._starts[node_id].find_problems(heard.report.name, at_s)
 
     @property
     def reports(self) -> list[NodeReport]:
@@ -79,19 +90,28 @@ class Holdings:
             reports.sort(
                 key=lambda node: (
                     not node.release.error,
-                    not node.release.fallback,
                     not is_behind(node, present, candidate),
                     node.tier == "device",
                 )
             )
-        first = reports[:MAX_SHOWN]
+        first = [replace(node, condition=Condition()) for node in reports[:MAX_SHOWN]]
         further = [node for node in first if node.release.error][MAX_SHOWN_ERRORS:]
         nodes = tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in first)
         return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
 
-    def servers(self) -> Iterator[bytes]:
-        """The connections of edges and clouds."""
-        return (heard.connection for heard in self._nodes.values() if heard.report.tier != "device")
+    def servers(self) -> Iterator[tuple[str, bytes]]:
+        """The ids and connections of edges and clouds."""
+        return ((node_id, heard.connection) for (node_id, tier), heard in self._nodes.items() if tier != "device")
+
+    def find_killed(self, number: int) -> list[str]:
+        """The names of the nodes that a release has killed, if that withdraws it: a server, or half of the devices."""
+        reports = self.reports
+        error = KILLS.format(number)
+        killed = [report for report in reports if report.release.error == error]
+        num_devices = sum(report.tier == "device" for report in reports)
+        if any(report.tier != "device" for report in killed) or 2 * len(killed) >= num_devices:
+            return [report.name for report in killed]
+        return []
 
     def without(self, number: int) -> list[NodeReport]:
         """The nodes that do not hold this release."""

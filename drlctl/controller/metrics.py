@@ -9,8 +9,10 @@ from collections.abc import Callable, Collection, Iterable
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, Summary, generate_latest
 
 from drlctl.controller.limits import Limits
+from drlctl.monitoring.health import group_problems
 from drlctl.runtime.messages import PARTS, Drift, Reason
 from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES, GoalSummary
+from drlctl.runtime.messages.health import Problem
 
 REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
@@ -69,9 +71,7 @@ class Metrics:
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
         self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
         self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
-        self._drifting = Gauge("drlctl_drifting_devices", "Devices whose drift is beyond `site.max_drift`", registry=self.registry)
-        troubled = "Devices that cannot use a release, or whose policy fails"
-        self.troubled = Gauge("drlctl_troubled_devices", troubled, registry=self.registry)
+        self._problems = Gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",), registry=self.registry)
         self._goals = Gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"), registry=self.registry)
         self.limits = Limits(self.registry)
         tested = "Releases: kept or rolled back after their trial, or refused untested"
@@ -79,14 +79,19 @@ class Metrics:
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
         self.drift(())
         self.set_goals(())
+        self.set_problems(())
 
     def drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
         """Set the drift, given for each device."""
         self._devices.set(len(devices))
-        self._drifting.set(sum(any(drift.is_beyond_limit for drift in device) for device in devices))
         for part in PARTS:
             ratios = [drift.ratio for device in devices for drift in device if drift.part == part]
             self._drift.labels(part).set(max(ratios, key=lambda ratio: abs(math.log(ratio)), default=math.nan))
+
+    def set_problems(self, problems: Iterable[Problem]) -> None:
+        """Set the number of each kind."""
+        for kind, group in group_problems(problems).items():
+            self._problems.labels(kind).set(len(group))
 
     def set_goals(self, goals: Iterable[GoalSummary]) -> None:
         """Set the numbers of devices."""

@@ -6,8 +6,6 @@ import itertools
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
 
@@ -49,12 +47,6 @@ class ReportingDevice:
     wanted_name: str = ""
     due_at_s: float = 0.0
     """Its next turn to have the requests of a report counted."""
-
-    @property
-    def trouble(self) -> str:
-        """As in PolicyView.  A device's first report on a connection cannot know that the controller is reachable."""
-        policy = self.report.policy
-        return (replace(policy, controller="connected") if policy.controller == "unreachable" else policy).trouble
 
 
 class Roster:

@@ -28,6 +28,7 @@ from drlctl.controller.roster import ReportingDevice, Roster, Sender
 from drlctl.controller.trial import TrialState, Verdict
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import reported_speeds
+from drlctl.monitoring.health import blame, judge_node
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
@@ -39,6 +40,8 @@ from drlctl.runtime.messages import (
     RolloutView,
 )
 from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
+from drlctl.runtime.messages.health import Problem
+from drlctl.runtime.messages.releases import KILLS
 from drlctl.site.releases import NUM_KEPT, RolloutMode, RolloutState
 
 SILENT_S = 10.0
@@ -47,6 +50,10 @@ MAX_LAG_S = 60.0
 """It is forgotten at most so much later while the controller is behind with the reports."""
 MAX_NAMED = 3
 """Most nodes in a sentence."""
+STUCK_S = 300.0
+"""A candidate that has waited for so long is a problem, and so is a node that still lacks the release."""
+GUARDED_S = 900.0
+"""A release that kills nodes within this time after it came into use is rolled back."""
 FEW_DEVICES, ADVANCE_S = 64, 0.1
 """With more devices than that, the shortest time between two steps of a rollout, because each step looks at all of them."""
 
@@ -75,17 +82,19 @@ class Supervisor:
         self.history = History()
         self.limits = metrics.limits
         self._advanced_at_s = -math.inf
+        self._previous: LoadedRelease | None = None
+        self._has_failed = False
+        """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
+        self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
+        self._told: dict[tuple[str, str], str] = {}
+        """Machine and kind of each problem in the log -> its sentence."""
+        self.outer_problems: Sequence[Problem] = ()
+        """Those of the members and connections, which the daemon sets."""
 
     @property
     def drift(self) -> dict[str, tuple[Drift, ...]]:
         """The drift that each device reports, by the name of the device."""
         return {device.name: device.report.drift for device in self.devices.copy().values()}
-
-    @property
-    def drifting(self) -> dict[str, tuple[Drift, ...]]:
-        """The same with only the parts that are beyond the limit, and their devices.  The largest drift comes first."""
-        beyond = [(name, found) for name, parts in self.drift.items() if (found := tuple(one for one in parts if one.is_beyond_limit))]
-        return dict(sorted(beyond, key=lambda device: max(drift.severity for drift in device[1]), reverse=True))
 
     @property
     def view(self) -> RolloutView:
@@ -119,10 +128,31 @@ class Supervisor:
         """How the devices stand with each goal."""
         return summarise_goals({device.name: device.report.goals for device in self.devices.copy().values()})
 
-    @property
-    def troubles(self) -> dict[str, str]:
-        """Name of a device -> why it does not decide as it should, as in PolicyView."""
-        return {device.name: device.trouble for device in self.devices.copy().values() if device.trouble}
+    def find_problems(self, at_s: float) -> list[Problem]:
+        """All problems of the site.  Any thread may call it."""
+        problems = [*self.outer_problems, *self.holdings.find_problems(at_s)]
+        problems += [Problem("limit", "controller", sentence) for sentence in self.limits.sentences(at_s)]
+        if (candidate := self._candidate) is not None and at_s - self._offered_at_s > STUCK_S and candidate.is_waiting:
+            problems.append(Problem("release", "controller", f"{self._progress(candidate)}; check them, or run `drlctl rollback`"))
+        elif self._has_failed:
+            problems.append(Problem("release", "controller", f"{self._last_verdict}; mend that, and run `drlctl release` again"))
+        nodes = self.holdings.reports
+        reports = {node.name: node for node in nodes} | {device.name: device.report for device in self.devices.copy().values()}
+        for name, report in reports.items():
+            problems += judge_node(name, report)
+            number = self.loaded.release.number
+            if report.release.present != number and not report.release.error and at_s - self._used_at_s > STUCK_S:
+                problems.append(blame("release", name, f"does not yet run release {number}; check its link and its log"))
+        return problems
+
+    def tell_problems(self, at_s: float) -> None:
+        """Put the beginning and the end of each problem into the log and on the page."""
+        before = self._told
+        self._told = {(problem.machine, problem.kind): problem.text for problem in self.find_problems(at_s)}
+        for machine, kind in self._told.keys() - before.keys():
+            self._tell("a problem begins", "problem", self._told[machine, kind], "warning", machine)
+        for machine, kind in before.keys() - self._told.keys():
+            self._tell("a problem ends", "problem", f"{kind} of {machine}", "info", machine)
 
     # ------------------------------------------------------------ rollouts, questions and reports
 
@@ -139,20 +169,11 @@ class Supervisor:
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
         """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""
-        known = self.devices.get(sender.device_id)
         if (device := self._roster.hear(sender, report, at_s)) is None:
             self.limits.reach("devices", at_s)
             return
-        node = NodeReport(name=device.wanted_name, tier="device", release=report.release)
+        node = NodeReport(name=device.wanted_name, tier="device", release=report.release, condition=report.condition)
         self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
-        if device.trouble and (known is None or not known.trouble):
-            self._tell("a device does not decide as it should", "reason", f"{device.name} {device.trouble}", "warning", device.name)
-        self._tell_drift(device, known.report.drift if known is not None else ())
-        states = {goal.name: goal.state for goal in known.report.goals} if known is not None else {}
-        for goal in report.goals:
-            if goal.state != states.get(goal.name, "met"):
-                text = f"{goal.name} on {device.name}: {goal.describe()}"
-                self._tell(f"a goal is {goal.state}", "goal", text, "info" if goal.state == "met" else "warning", device.name)
         if report.ended and is_behind and not self._roster.take_turn(device):
             self.limits.reach("time", at_s)
         elif report.ended:
@@ -166,20 +187,35 @@ class Supervisor:
         self._advance(at_s)
 
     def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
-        if not self.holdings.read(sender.device_id, sender.connection, report, at_s + pause_s + SILENT_S):
+        if not self.holdings.read(sender.device_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
             self.limits.reach("devices", at_s)
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
         """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
+        self._now_s = at_s
         read_until_s = at_s - min(lag_s, MAX_LAG_S)
         self.holdings.tick(read_until_s)
         if self._candidate is not None:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
         for device_id, device in list(self.devices.items()):
             if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
-                self._tell("a device is silent", "device", device.name, "warning")
                 self._roster.drop(device_id)
+        self._withdraw_killer()
         self._advance(at_s)
+
+    def _withdraw_killer(self) -> None:
+        number = self.loaded.release.number
+        if self._candidate is not None:
+            if killed := self.holdings.find_killed(self._candidate.number):
+                self._fail(self._candidate, "withdrawn", f"on {_listed(killed)}, {KILLS.format(self._candidate.number)}")
+        elif self._previous is not None and self._now_s - self._used_at_s < GUARDED_S and (killed := self.holdings.find_killed(number)):
+            back = Candidate(self._previous, self.loaded, "back")
+            self._use(back)
+            self._fail(back, "in use again", f"on {_listed(killed)}, {KILLS.format(number)}")
+
+    def _fail(self, candidate: Candidate, result: str, reason: str) -> None:
+        self._end(candidate, result, reason, "warning")
+        self._has_failed = True
 
     def forget(self, keys: Collection[str]) -> None:
         """The nodes with these keys were removed, so nothing waits for them."""
@@ -200,14 +236,7 @@ class Supervisor:
         else:
             refusing = [device for device in self.devices.values() if device.report.release.error.startswith(REFUSAL)]
             if refusing and 2 * len(refusing) >= len(self.devices) and refusing[0].report.release.present == self.loaded.release.number:
-                self._end(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}", "warning")
-
-    def _tell_drift(self, device: ReportingDevice, before: Sequence[Drift]) -> None:
-        beyond = {(drift.model, drift.part) for drift in before if drift.is_beyond_limit}
-        for drift in device.report.drift:
-            if drift.is_beyond_limit != ((drift.model, drift.part) in beyond):
-                change = "begins" if drift.is_beyond_limit else "ends"
-                self.history.note(f"drift {change}: {drift.describe()} (seen by {device.name})", device.name)
+                self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
     def _count(self, device: ReportingDevice) -> None:
         report = device.report
@@ -258,6 +287,8 @@ class Supervisor:
         """Bring a release into use, in place of any other candidate.  `trial`: from before a restart."""
         candidate = Candidate(loaded, self.loaded, mode, trial)
         self._withdraw()
+        self._has_failed = False
+        self._offered_at_s = self._now_s
         if candidate.number == self.loaded.release.number:
             return
         self._candidate = candidate
@@ -272,12 +303,13 @@ class Supervisor:
         if is_ordered:
             self._withdraw()
         self._metrics.candidates["refused"].inc()
+        self._has_failed = True
         self._last_verdict = f"{name} is refused: {reason}"
         self._tell("a candidate is refused", "reason", f"{name}: {reason}", "warning")
 
     def state(self, order_id: int) -> RolloutState:
         """What `restore` and `offer` need after a restart."""
-        state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view)
+        state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view, has_failed=self._has_failed)
         if (candidate := self._candidate) is None:
             return state
         trial = msgspec.json.encode(candidate.trial.state if candidate.trial is not None else None)
@@ -286,6 +318,7 @@ class Supervisor:
     def restore(self, state: RolloutState) -> None:
         """Go on from before a restart."""
         self._earlier = state.earlier
+        self._has_failed = state.has_failed
         self._last_verdict = "" if state.view.candidate else state.view.news
 
     def _begin(self, candidate: Candidate) -> None:
@@ -312,6 +345,8 @@ class Supervisor:
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:
             self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
+        self._previous = None if candidate.mode == "back" else self.loaded
+        self._used_at_s = self._now_s
         self.loaded = candidate.loaded
 
     def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import ssl
 import threading
 import time
 from asyncio.sslproto import SSLProtocol
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from pathlib import Path
+from functools import lru_cache
 from typing import Any
 
 import uvicorn
@@ -33,12 +34,18 @@ MAX_CONNECTIONS = 200
 """A further connection ends another, so that silent clients neither use up files nor lock others out."""
 TLS_BUFFER_BYTES = 1 << 15
 """asyncio gives each connection a buffer of 256 kB before its handshake, and OpenSSL keeps another of that size."""
+RENEW_S = 30.0
+
+LoadCertificate = Callable[[ssl.SSLContext], None]
+"""Gives a server its present certificate.  Raises OSError and InvalidConfig."""
 
 
 class HttpServer:
     """Serves an application until it is closed.  Raises InvalidConfig if it cannot bind the address, or for an invalid certificate."""
 
-    def __init__(self, address: str, app: ASGIApp, certificate: Path | None, waiting: Container[object], trusted: set[object]) -> None:
+    def __init__(
+        self, address: str, app: ASGIApp, certificate: LoadCertificate | None, waiting: Container[object], trusted: set[object]
+    ) -> None:
         """`address`: HOST:PORT.
 
         The application keeps in `waiting` the addresses of the clients with an inference, and adds to `trusted` those that have shown
@@ -48,7 +55,6 @@ class HttpServer:
         host, port = parse_host_port(address)
         config = uvicorn.Config(
             app,
-            ssl_certfile=certificate,
             loop="asyncio",
             http=_BoundedProtocol,
             ws="none",
@@ -60,10 +66,9 @@ class HttpServer:
             timeout_graceful_shutdown=1,
             backlog=MAX_CONNECTIONS // 4,  # asyncio accepts so many before it closes any
         )
-        try:
-            config.load()
-        except OSError as exc:  # also of the ssl module
-            raise InvalidConfig(f"{certificate} must have a certificate and its private key, in PEM format: {exc}") from exc
+        config.load()
+        if certificate is not None:
+            config.ssl = _make_tls(certificate)
         try:
             listener = _Listener(host, port, waiting, trusted)
         except OSError as exc:
@@ -79,6 +84,27 @@ class HttpServer:
         with suppress(InvalidStateError):
             self._server.stopped.set_result(None)
         self._thread.join()
+
+
+def _make_tls(load_certificate: LoadCertificate) -> ssl.SSLContext:
+    """A context whose handshakes get a certificate that was loaded within RENEW_S.  Raises InvalidConfig."""
+
+    @lru_cache(maxsize=1)
+    def load(_period: float) -> ssl.SSLContext:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        try:
+            load_certificate(tls)
+        except OSError as exc:  # also of the ssl module
+            raise InvalidConfig(f"keys/http.pem must have a certificate and its private key in PEM format, or be deleted: {exc}") from exc
+        return tls
+
+    def renew(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
+        with suppress(InvalidConfig):  # the connection keeps the first certificate
+            connection.context = load(time.monotonic() // RENEW_S)
+
+    first = load(time.monotonic() // RENEW_S)
+    first.set_servername_callback(renew)
+    return first
 
 
 class _QuietServer(uvicorn.Server):

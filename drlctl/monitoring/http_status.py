@@ -24,7 +24,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from drlctl.monitoring.http_server import HttpServer, parse_host_port
+from drlctl.monitoring.http_server import HttpServer, LoadCertificate, parse_host_port
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.transport.sockets import is_local
@@ -69,20 +69,24 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     """HOST:PORT; port 0 is a free one."""
     keys: Path | None = None
-    """Folder of a keyring.  /metrics and /status then need its token."""
-    certificate: Path | None = None
-    """PEM file with a certificate and its private key, for HTTPS."""
+    """Folder of a keyring.  The pages then have HTTPS, and need its token."""
+    hosts: tuple[str, ...] = ()
+    """Names for the certificate, beside the name and the addresses of this host."""
 
     def __post_init__(self) -> None:
         host, port = parse_host_port(self.address)
         address = f"http://{host}:{port}"
-        if not is_local(address) and not (self.keys and self.certificate):
+        if not is_local(address) and not self.keys:
             raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
 
     def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
         """Serve the pages of `health`, `more`, and `api`."""
-        token = read_token(self.keys) if self.keys is not None else ""
-        return HttpStatus(self.address, health, token, self.certificate, more, api)
+        if self.keys is None:
+            return HttpStatus(self.address, health, more=more, api=api)
+        from drlctl.monitoring.certificate import load_certificate  # so that a device with open pages starts sooner
+
+        certificate = partial(load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]])
+        return HttpStatus(self.address, health, read_token(self.keys), certificate, more, api)
 
 
 class HttpStatus:
@@ -93,7 +97,7 @@ class HttpStatus:
         address: str,
         health: Health,
         token: str = "",
-        certificate: Path | None = None,
+        certificate: LoadCertificate | None = None,
         more: Routes | None = None,
         api: Api | None = None,
     ) -> None:
@@ -101,7 +105,7 @@ class HttpStatus:
 
         `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those about health; empty for none.
         Without a token, these pages answer only requests that name this host.
-        `certificate`: PEM file with a certificate and its private key, for HTTPS.
+        `certificate`: for HTTPS.
         """
         host, _ = parse_host_port(address)
         waiting: set[tuple[str, int]] = set()

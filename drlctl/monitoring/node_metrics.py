@@ -11,8 +11,10 @@ from typing import Literal
 import msgspec
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
 
+from drlctl.monitoring.health import group_problems, judge_node
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, PARTS, LatencyCounts, Status, StatusReport
 from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES
+from drlctl.runtime.messages.health import PROBLEM_KINDS
 
 LIVE_S = 5.0
 """Time without a status after which the node counts as hung.  One is due each second."""
@@ -140,11 +142,11 @@ NODE_METRICS = (
         lambda report: [(tuple(name.split("/", 1)), 1) for name in report.providers],
     ),
     NodeMetric(
-        "drlctl_node_provider_failed",
+        "drlctl_node_problems",
         "gauge",
-        "1 while the node's backend or accelerator is not in use",
-        {},
-        lambda report: _one(bool(report.release.fallback)),
+        "The problems of this node that `drlctl status` names",
+        {"kind": PROBLEM_KINDS},
+        lambda report: [((kind,), len(group)) for kind, group in group_problems(judge_node(report.name, report)).items()],
     ),
     NodeMetric(
         "drlctl_node_upstream_up",

@@ -94,9 +94,3 @@ def _devices(names: Sequence[str], edges: Sequence[str], states: Mapping[str, st
         sent={edge: sent[edge] for edge in edges if sent[edge] or states.get(edge) == IN_USE},
         lost=tuple(edge for edge in edges if states.get(edge) == SILENT),
     )
-
-
-def losses(routes: RouteMap) -> dict[str, str]:
-    """Edge that does not answer some devices -> a sentence about that."""
-    numbers = {edge.seen.edge: sum(group.num_devices for group in routes.groups if edge.seen.edge in group.lost) for edge in routes.edges}
-    return {edge: f"the edge {edge} does not answer {number} device{'s' * (number > 1)}" for edge, number in numbers.items() if number}

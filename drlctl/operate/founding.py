@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -24,9 +23,7 @@ from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
-from drlctl.site.certificate import ensure_certificate
 from drlctl.site.description import (
     LABORATORY_KEYS,
     check_no_files,
@@ -42,7 +39,7 @@ from drlctl.site.folder import NODE_NAME, is_served
 from drlctl.site.machine import Machine, NodeOptions, check_host, everywhere, own_key, read_machine, save_machine
 from drlctl.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
 from drlctl.site.releases import ReleaseFolder
-from drlctl.site.tokens import MAX_HOSTS, Token, encode_token
+from drlctl.site.tokens import Token, encode_token
 
 CONTROLLER_PORT, PAGE_PORT = 7003, 7103
 
@@ -116,12 +113,13 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
             raise InvalidConfig(f"{folder} has lost the controller's key, keys/own.key: restore it from a backup")
         make_keys(folder / "keys")
     if not has_members(folder):
+        if ReleaseFolder(folder).state().view.num_nodes:
+            raise InvalidConfig(f"{folder} has lost {MEMBERS_NAME}: restore it from a backup")
         write_json(folder / MEMBERS_NAME, Members(listen=everywhere(CONTROLLER_PORT), http=everywhere(PAGE_PORT).removeprefix("tcp://")))
     with changing_members(folder) as members:
         members.listen = listen or members.listen
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
-    ensure_certificate(folder / "keys", [*public_hosts(members), socket.gethostname()])
 
 
 def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str, hosts: Sequence[str]) -> None:
@@ -149,9 +147,14 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
 
 def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:
     """Make a node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
-    key = own_key(folder / subfolder).public
-    controller_key = Keyring(folder / "keys").own.public
     known = read_machine(folder / subfolder)
+    try:
+        key = (own_key(folder / subfolder) if known is None else Keyring(folder / subfolder / "keys").own).public
+    except InvalidConfig as exc:
+        raise InvalidConfig(
+            f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that folder and `drlctl remove` its node"
+        ) from exc
+    controller_key = Keyring(folder / "keys").own.public
     with changing_members(folder) as members:
         if key in members.removed:
             return None
@@ -162,25 +165,19 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
             controller_key=controller_key,
             controller_host=host_of(from_this_host(members.listen)),
             controller_port=port_of(members.listen),
-            membership=members.membership(member, controller_key),
+            membership=known.membership if known is not None else members.membership(member, controller_key),
             options=(known.options if known is not None else NodeOptions()).changed(options),
         )
         node_config(folder / subfolder, machine)
-    save_machine(folder / subfolder, machine)
+    if machine != known:
+        save_machine(folder / subfolder, machine)
     return machine
-
-
-def public_hosts(members: Members) -> tuple[str, ...]:
-    """The names under which other machines may reach the controller, the most likely first."""
-    if members.hosts or not is_wildcard(members.listen):
-        return members.hosts[:MAX_HOSTS] or (host_of(members.listen),)
-    return tuple(hosts_for_others()[:MAX_HOSTS]) or (host_of(from_this_host(members.listen)),)
 
 
 def page_address(members: Members) -> str:
     """The address of the live page, for a browser on another host."""
     host, port = parse_host_port(members.http)
-    host = public_hosts(members)[0] if is_wildcard(f"http://{members.http}") else host
+    host = members.public_hosts[0] if is_wildcard(f"http://{members.http}") else host
     return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
 
@@ -188,7 +185,7 @@ def edge_address(folder: Path, name: str) -> str:
     """The address at which other machines reach the site's edge of this name.  Raises InvalidConfig and InvalidInput."""
     members = read_members(folder)
     addresses = {
-        one.name: tcp_address((one.place.hosts or public_hosts(members))[0], one.place.port, one.key)
+        one.name: tcp_address((one.place.hosts or members.public_hosts)[0], one.place.port, one.key)
         for one in members.machines
         if one.tier == "edge" and one.place is not None
     }
@@ -204,4 +201,4 @@ def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1)
     with changing_members(folder) as members:
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)
-    return encode_token(Token(tier, controller, public_hosts(members), port_of(members.listen), seed)), invitation
+    return encode_token(Token(tier, controller, members.public_hosts, port_of(members.listen), seed)), invitation

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
 import sys
 from functools import partial
 from pathlib import Path
@@ -20,17 +19,17 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.extras import require
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.providers import BackendConfig
-from drlctl.runtime.messages import TIERS, MembershipQuery, Place, Tier
+from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess, allowed_names
-from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import host_of, is_local, is_wildcard, port_of
+from drlctl.runtime.transport.sockets import is_local, port_of
 from drlctl.site.description import parse_description
 from drlctl.site.folder import occupy
-from drlctl.site.follower import Follower
+from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "c
 def node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
     """The configuration of a machine's node, with the site's description.  Raises InvalidConfig.
 
-    A device finds its edges in its keyring, so they may change while it runs.  An edge uses the cloud that has joined first.
+    Its servers and the address of its controller may change while it runs.
     A node gets only the settings that it reads, so it does not start again when others change.
     """
     scenario = parse_description(description)
@@ -61,7 +60,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         tier=membership.tier,
         listen=listen,
         keys=str(folder / "keys") if machine.needs_keys else "",
-        upstream=machine.addresses(membership.above[0])[0] if membership.tier == "edge" and membership.above else "",
+        upstream=machine.above[0] if membership.tier == "edge" and membership.above else "",
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
         backend=options.backend or BackendConfig(),
@@ -78,11 +77,10 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     )
     if not is_device:
         return config
-    known = [address for server in membership.above for address in machine.addresses(server)]
     reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
     return replace(
         config,
-        other_edges=tuple(address for address in options.servers or () if address in known),
+        other_edges=tuple(address for address in options.servers or () if address in machine.above),
         edges_in_keyring=reaches_all,
         ledger=str(folder / "ledger.json"),
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
@@ -108,13 +106,30 @@ def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] 
 class SiteConfigurator:
     """Makes a node's configuration from its membership and its release.  It implements Configurator (runtime/node/workers)."""
 
-    def __init__(self, folder: Path, machine: Machine) -> None:
-        self._folder = folder
-        self._machine = machine
-        self.config = node_config(folder, machine)
+    def __init__(self, member: RunningMember) -> None:
+        self._member = member
+        self._folder = member.folder
+        self._machine = member.machine
+        """As at the start."""
+        self.config = node_config(self._folder, self._machine)
         self.number = 0
         self.is_outdated = False
         """Whether the process must start again."""
+
+    @property
+    def controller(self) -> str:
+        """The address of the controller."""
+        return self._member.machine.controller
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """The addresses of the servers above."""
+        return self._member.machine.above
+
+    @property
+    def condition(self) -> Condition:
+        """That of the machine."""
+        return self._member.condition
 
     def fits(self, description: str) -> bool:
         """Whether the node has the configuration of this description.  Raises DrlctlError if it could not start with that."""
@@ -134,9 +149,11 @@ class SiteConfigurator:
         scenario = parse_description(description)
         return RequestLimits(scenario.workload.deadline_s, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
 
-    def follow_membership(self, newer: Machine) -> None:
-        """Start again if the new membership changes the configuration."""
-        if node_config(self._folder, newer) != node_config(self._folder, self._machine):
+    def follow_membership(self) -> None:
+        """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change."""
+        listed = tuple(address for address in self._machine.options.servers or () if address in self.above)
+        has_cloud = self.config.tier == "edge" and bool(self.above)
+        if (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream)):
             self.restart()
 
     def restart(self) -> None:
@@ -182,12 +199,10 @@ def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:
     if not http:
         return None
     from drlctl.monitoring.http_status import PagesConfig  # a server without pages starts sooner
-    from drlctl.site.certificate import ensure_certificate
 
     if is_local(f"http://{http}"):
         return PagesConfig(address=http)
-    hosts = filter(None, [machine.options.address, machine.membership.name, socket.gethostname(), *hosts_for_others()])
-    return PagesConfig(address=http, keys=folder / "keys", certificate=ensure_certificate(folder / "keys", hosts))
+    return PagesConfig(address=http, keys=folder / "keys", hosts=(machine.options.address or "", machine.membership.name))
 
 
 def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = False) -> int:
@@ -196,17 +211,13 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
     If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
     """
     os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
-    configurator = SiteConfigurator(folder, machine)
-    config = configurator.config
+    member = RunningMember(folder, machine)
+    configurator = SiteConfigurator(member)
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
-
-    def accept(newer: Machine) -> None:
-        node_config(folder, newer)
-
     with contextlib.ExitStack() as stack:
         stack.enter_context(occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"))
-        stack.enter_context(contextlib.closing(Follower(folder, machine, _query(machine, config), accept, configurator.follow_membership)))
+        stack.enter_context(contextlib.closing(Follower(member, configurator.follow_membership)))
         try:
             code = configurator.run_node(exit_with_parent=exit_with_parent)
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception
@@ -216,12 +227,3 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
     if configurator.is_outdated and not counts_as_started():  # else systemd starts it again, so that its watchdog waits for the models
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code
-
-
-def _query(machine: Machine, config: NodeConfig) -> MembershipQuery:
-    """The question with which a server also tells where it is."""
-    if config.tier == "device":
-        return MembershipQuery(request_id=0)
-    exact = machine.options.address or ("" if is_wildcard(config.listen) else host_of(config.listen))
-    hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
-    return MembershipQuery(request_id=0, place=Place(hosts=hosts, port=port_of(config.listen)), is_exact=bool(exact))

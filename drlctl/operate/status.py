@@ -7,14 +7,15 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from drlctl.monitoring.route_map import losses, route_map
+from drlctl.monitoring.health import blame, group_problems, judge_node
+from drlctl.monitoring.route_map import route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
 from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
+from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
-from drlctl.runtime.protocol.identity import other_version_text
-from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 
@@ -83,7 +84,7 @@ class Questions:
         """The answer to this question, if it has arrived."""
         while (frames := self._dealers[name].recv()) is not None:
             try:
-                message = from_frames(frames)[0]
+                message = from_frames(frames, MAX_LIST_BYTES)[0]
             except OtherVersion as exc:
                 return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_other_version=True)
             except MalformedMessage as exc:
@@ -102,40 +103,25 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     for given, report in processes.items():
         name = report.name if isinstance(report, StatusReport) else "controller" if isinstance(report, ControllerReport) else given
         named[given if name in named else name] = report
-    silent = {name: report for name, report in named.items() if isinstance(report, Silent)}
-    down = [report.reason if report.is_other_version else f"{name} is DOWN: {report.reason}" for name, report in silent.items()]
-    upgrades = [sentence for report in named.values() if not isinstance(report, Silent) for sentence in report.upgrades]
-    lost = [
-        f"{name} does not reach the {TIERS[TIERS.index(report.tier) + 1]}"
-        for name, report in named.items()
-        if isinstance(report, StatusReport) and report.links and len(report.telemetry) < 2
-    ]
-    stopping = [f"{name} is stopping" for name, report in named.items() if not isinstance(report, Silent) and report.stopping]
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
-    routes = _routes(named)
     asked = {name: report.goals for name, report in named.items() if isinstance(report, StatusReport) and report.tier == "device"}
     goals = next((report.goals for report in controllers if report.num_devices > len(asked)), summarise_goals(asked))
-    return SystemStatus(
-        processes=named,
-        goals=goals,
-        routes=routes,
-        problems=(
-            *down,
-            *upgrades,
-            *lost,
-            *(sentence for edge, sentence in losses(routes).items() if edge not in silent),
-            *_other_versions(named),
-            *stopping,
-            *(sentence for report in controllers for sentence in report.limits),
-            *_unloaded(named),
-            *_list_fallbacks(named),
-            *_troubles(named),
-            *(f"and {rest} more with a fault" for report in controllers if (rest := report.num_troubled - len(report.troubles)) > 0),
-            *(goal.describe() for goal in goals if goal.worst.state != "met"),
-            *_drifts(named),
-            *(f"and {rest} more with drift" for report in controllers if (rest := report.num_drifting - len(report.drift)) > 0),
-        ),
-    )
+    own = [problem for name, report in named.items() for problem in _judge_process(name, report)]
+    known = {(problem.kind, problem.machine) for problem in own}  # a node's own word is newer than the controller's
+    told = [problem for report in controllers for problem in report.problems if (problem.kind, problem.machine) not in known]
+    problems = tuple(problem.text for group in group_problems([*own, *told]).values() for problem in group)
+    return SystemStatus(processes=named, goals=goals, routes=_routes(named), problems=problems)
+
+
+def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) -> Iterator[Problem]:
+    if isinstance(report, Silent) and report.is_other_version:
+        yield Problem("upgrade", name, report.reason)
+    elif isinstance(report, Silent):
+        yield blame("down", name, f"is DOWN: {report.reason}; start it, or see its log")
+    elif report.stopping:
+        yield blame("down", name, "is stopping; start it again")
+    elif isinstance(report, StatusReport):
+        yield from judge_node(name, report)
 
 
 def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
@@ -144,55 +130,6 @@ def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -
     asked = route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
     told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
     return max(asked, *told, RouteMap(), key=lambda each: each.num_devices)
-
-
-def _other_versions(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> Iterator[str]:
-    """A line for each node that another does not use, because it has another version of a model."""
-    for name, report in processes.items():
-        if not isinstance(report, StatusReport) or not report.telemetry:
-            continue
-        own = report.telemetry[0].versions
-        peers = [(f"the {node.tier}", node.versions, node.other_versions) for node in report.telemetry[1:]]
-        peers += [(f"the edge {edge.name!r}", edge.versions, ()) for edge in report.edges if edge.state not in ("in use", "ready")]
-        for peer, versions, others in peers:
-            for model, version in own.items():
-                if versions.get(model, version) != version and version not in others:
-                    yield f"{name} does not use {peer}: {other_version_text('it', model, versions[model], version)}"
-
-
-def _unloaded(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
-    """A line for each server, and each device that is starting, that cannot load a release.  `_troubles` has the other devices."""
-    errors: dict[str, str] = {}
-    for name, report in processes.items():
-        if isinstance(report, ControllerReport):
-            errors |= {node.name: node.release.error for node in report.rollout.nodes if node.name not in report.troubles}
-        elif isinstance(report, StatusReport) and report.tier != "device":
-            errors[name] = report.release.error
-    return [f"{name} cannot load a release: {error}" for name, error in errors.items() if error]
-
-
-def _list_fallbacks(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
-    """A line for each node whose backend or accelerator is not in use."""
-    told = {
-        node.name: node.release for report in processes.values() if isinstance(report, ControllerReport) for node in report.rollout.nodes
-    }
-    own = {name: report.release for name, report in processes.items() if isinstance(report, StatusReport)}
-    return [f"{name} has fallen back: {view.fallback}" for name, view in (told | own).items() if view.fallback]
-
-
-def _troubles(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
-    """A line for each device that does not get its decisions as it should.  Its own word counts before the controller's."""
-    told = {name: text for report in processes.values() if isinstance(report, ControllerReport) for name, text in report.troubles.items()}
-    own = {name: report.policy.trouble for name, report in processes.items() if isinstance(report, StatusReport) and report.policy}
-    return [f"{name} {trouble}" for name, trouble in (told | own).items() if trouble]
-
-
-def _drifts(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> list[str]:
-    """The drift that devices have reported to the controller; without one, that of the devices that were asked."""
-    controllers = [report.drift for report in processes.values() if isinstance(report, ControllerReport)]
-    own = {name: report.drift for name, report in processes.items() if isinstance(report, StatusReport)}
-    devices = [device for known in controllers or [own] for device in known.items()]
-    return [f"drift: {drift.describe()} (seen by {name})" for name, parts in devices for drift in parts if drift.is_beyond_limit]
 
 
 def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:

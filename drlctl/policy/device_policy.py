@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
-from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.policy import OwnDecision
 

@@ -24,12 +24,10 @@ from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, SystemFailure
-from drlctl.runtime.keys.identity import with_key
 from drlctl.runtime.messages import Decision, DeviceAnswer, DeviceCall, StatusQuery, StatusReport
 from drlctl.runtime.transport.session import Session, session_ids
-from drlctl.runtime.transport.sockets import Context, from_this_host
-from drlctl.site.machine import own_key
-from drlctl.site.members import read_members
+from drlctl.runtime.transport.sockets import Context
+from drlctl.site.local_nodes import format_controller_address
 from drlctl.site.player import MAX_BYTES, SPLIT, DeviceOrder, LoadEpisode, PlayEpisode, StepEpisode, pack_value, unpack_value
 
 log = logging.getLogger(__name__)
@@ -47,7 +45,7 @@ class DeviceLine:
 
     def __init__(self, site: Path, name: str) -> None:
         self._name = name
-        address = from_this_host(with_key(read_members(site).listen, own_key(site).public))
+        address = format_controller_address(site)
         self._context = Context(str(site / "keys"))
         self._session = Session(self._context, address)
         self._ids = session_ids()

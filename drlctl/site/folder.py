@@ -10,21 +10,24 @@ jobs/           the rounds of each model's last training job
 node/           the node beside the controller, as the folder of any other machine
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 
-Commands on the controller's host write into it, and a running controller notices that.
+A file NAME.spare is a second copy of NAME.json.  Commands on the controller's host write into it, and a running controller notices that.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import locked, models_dir
+from drlctl.runtime.files import models_dir
 
 NODE_NAME = "node"
 RELEASES_NAME = "releases"
+LEAST_FREE_BYTES = 16 << 20
 
 
 def lasting_site_dir() -> Path:
@@ -53,27 +56,54 @@ def measured_dir(site: Path) -> Path:
 def occupy(folder: Path, refusal: str) -> Iterator[None]:
     """Be the one process that runs in a folder, until the block or the process ends.  Raises InvalidConfig with `refusal` if another is.
 
-    `is_occupied` tries a second lock, so that a look at the folder cannot make a start fail.
+    The lock is on the folder itself, so it needs no writable disk.
     """
-    with contextlib.ExitStack() as stack:
-        try:
-            stack.enter_context(locked(folder / ".running.lock", wait=False))
-        except BlockingIOError:
-            raise InvalidConfig(refusal) from None
-        stack.enter_context(locked(folder / ".alive.lock"))
-        yield
+    import fcntl
+
+    folder.mkdir(parents=True, exist_ok=True)
+    while not is_occupied(folder):
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(_lock_folder(folder, fcntl.LOCK_EX))
+            except BlockingIOError:  # another process may only be looking
+                time.sleep(0.01)
+                continue
+            yield
+            return
+    raise InvalidConfig(refusal)
 
 
 def is_occupied(folder: Path) -> bool:
     """Whether a process occupies the folder now."""
     try:
-        with (folder / ".alive.lock").open("rb") as lock:
-            import fcntl  # Windows has neither that module nor this file
+        import fcntl
 
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as exc:
+        with _lock_folder(folder, fcntl.LOCK_SH):
+            return False
+    except (OSError, ImportError) as exc:  # Windows runs no nodes
         return isinstance(exc, BlockingIOError)
-    return False
+
+
+@contextlib.contextmanager
+def _lock_folder(folder: Path, kind: int) -> Iterator[None]:
+    import fcntl
+
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def describe_disk(folder: Path, error: str) -> str:
+    """The fault of a folder's disk as in Condition; empty if it has none.  `error`: of the last attempt to write."""
+    with contextlib.suppress(OSError):
+        if not os.access(folder, os.W_OK):
+            error = "it is read-only or missing"
+        elif shutil.disk_usage(folder).free < LEAST_FREE_BYTES:
+            error = "the disk is full"
+    return error and f"cannot save changes in {folder}, and loses them at its next start: {error}; make room, or replace the disk"
 
 
 def is_served(site: Path) -> bool:

@@ -1,4 +1,4 @@
-"""The thread of a machine that follows its membership while its node runs."""
+"""The membership of a machine whose node runs, and the thread that follows it."""
 
 from __future__ import annotations
 
@@ -7,52 +7,114 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import DrlctlError, NotAllowed
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.messages import Membership, MembershipQuery
-from drlctl.runtime.transport.sockets import Context, Poller, Waker
+from drlctl.runtime.keys.keyring import hold_allowed
+from drlctl.runtime.messages import Membership, MembershipQuery, Place
+from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.transport.ip_version import hosts_for_others
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker, host_of, is_wildcard, port_of
 from drlctl.site.calls import CallAnswerer
+from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
-from drlctl.site.machine import Machine, exchange, save_machine
+from drlctl.site.machine import ANSWER_S, GLANCE_S, Machine, NodeOptions, exchange, read_machine, save_machine
+from drlctl.site.tokens import MAX_HOSTS
 
 AGAIN_S = 2.0
-"""Time between two attempts to save a membership, for example on a full disk."""
+"""Time between two looks at the disk and the connection."""
+LONGEST_PAUSE_S = 60.0
+"""Of the search for a controller at its other hosts."""
+
+
+class RunningMember:
+    """The state of a machine in memory.  A change takes effect at once, and is saved when the disk allows that."""
+
+    def __init__(self, folder: Path, machine: Machine) -> None:
+        self.folder = folder
+        self.refusal = ""
+        """The controller's reason, if it has refused the machine."""
+        self.disk_fault = ""
+        self.is_saved = False
+        self._use(machine)
+
+    @property
+    def condition(self) -> Condition:
+        """As its node reports it."""
+        refused = self.refusal and f"is refused by its controller: {self.refusal}"
+        return Condition(membership=self.machine.membership.number, faults={"disk": self.disk_fault, "membership": refused})
+
+    def follow(self, membership: Membership) -> None:
+        """Use the controller's new word."""
+        self.refusal = ""
+        self._use(replace(self.machine, membership=membership))
+
+    def leave(self, reason: str) -> None:
+        """The machine was removed.  No change has an odd number, so a controller that forgets the removal notices that."""
+        membership = self.machine.membership
+        self.follow(replace(membership, number=membership.number | 1))
+        self.refusal = reason
+        log_state("the controller refuses this machine", {"reason": reason}, "error")
+
+    def move(self, host: str) -> None:
+        """The controller answers at another host now."""
+        earlier = tuple(dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts]))[:MAX_HOSTS]
+        self._use(replace(self.machine, controller_host=host, earlier_hosts=earlier))
+        log_state("the controller has another address", {"host": host})
+
+    def save(self) -> None:
+        """Write what is unsaved, and look at the disk.  Options that a command has saved for the next start stay."""
+        error = ""
+        try:
+            if not self.is_saved:
+                save_machine(self.folder, replace(self.machine, options=self._read_options()))
+                self.is_saved = True
+        except OSError as exc:
+            error = exc.strerror or str(exc)
+        fault = describe_disk(self.folder, error)
+        if fault and not self.disk_fault:
+            log_state("the disk fails", {"reason": fault}, "error")
+        self.disk_fault = fault
+
+    def _read_options(self) -> NodeOptions:
+        with contextlib.suppress(InvalidConfig):
+            return (read_machine(self.folder) or self.machine).options
+        return self.machine.options
+
+    def _use(self, machine: Machine) -> None:
+        above = {server.key: machine.addresses(server) for server in machine.membership.above}
+        hold_allowed(self.folder / "keys", tuple(replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed))
+        self.machine = machine
+        self.is_saved = False
 
 
 class Follower:
-    """Saves each new membership in the machine's folder.  Call `close` at the end.
+    """Gives a member its memberships.  The same connection brings calls from the controller's host.  Call `close` at the end.
 
-    `accept` sees it first, and refuses it by raising a DrlctlError.  `on_saved` follows when it is on the disk.
-    The same connection brings calls from the controller's host.
+    `on_saved` is called again and again while the disk has the member's state.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        machine: Machine,
-        query: MembershipQuery,
-        accept: Callable[[Machine], object],
-        on_saved: Callable[[Machine], None],
-    ) -> None:
-        self._folder = folder
-        self._machine = machine
-        self._query = query
-        self._accept = accept
+    def __init__(self, member: RunningMember, on_saved: Callable[[], None]) -> None:
+        self._member = member
         self._on_saved = on_saved
-        self._unsaved: Membership | None = None
-        self._error = ""
         self._is_closing = False
+        self._dealers: dict[str, Dealer] = {}
+        """By host.  There are several only during a search."""
+        self._pause_s = AGAIN_S
+        self._search_at_s = time.monotonic() + GLANCE_S
+        machine = member.machine
         with contextlib.ExitStack() as stack:
-            context = stack.enter_context(Context(str(folder / "keys")))
+            self._context = stack.enter_context(Context(str(member.folder / "keys")))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
-            self._dealer = stack.enter_context(
-                contextlib.closing(context.dealer(machine.controller, is_watched=True, has_heartbeats=True, counts_attempts=True))
+            stack.callback(self._connect, [])
+            self._connect([machine.controller_host])
+            self._calls = CallAnswerer(
+                format_node_address(member.folder, machine), machine.options.allowed_policies or (), self._waker.wake
             )
-            self._calls = CallAnswerer(format_node_address(folder, machine), machine.options.allowed_policies or (), self._waker.wake)
             stack.callback(self._calls.close)
             self._resources = stack.pop_all()
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
@@ -65,33 +127,59 @@ class Follower:
         self._thread.join()
 
     def _run(self) -> None:
-        poller = Poller([self._waker, *self._dealer.endpoints])
         with self._resources:
             while not self._is_closing:
-                poller.wait(AGAIN_S)
-                self._waker.clear()
-                while self._calls.answers:
-                    self._dealer.send(self._calls.answers.popleft())
-                self._dealer.look(math.inf, time.perf_counter())
                 try:
                     self._step()
                 except NotAllowed as exc:
-                    self._tell("the controller refuses this machine", str(exc))
-                except (DrlctlError, OSError) as exc:
-                    self._tell("this machine keeps its peers", str(exc))
+                    self._member.leave(str(exc))
+                except DrlctlError as exc:
+                    log_state("this machine keeps its peers", {"reason": str(exc)}, "error")
+                self._member.save()
+                if self._member.is_saved:
+                    self._on_saved()
 
     def _step(self) -> None:
-        self._unsaved = exchange(self._dealer, self._query, self._calls.take) or self._unsaved
-        if self._unsaved is None:
-            return
-        machine = replace(self._machine, membership=self._unsaved)
-        self._accept(machine)
-        save_machine(self._folder, machine)
-        self._unsaved = None
-        self._error = ""
-        self._on_saved(machine)
+        dealer = self._dealers[self._member.machine.controller_host]
+        Poller([self._waker, *dealer.endpoints]).wait(AGAIN_S)
+        self._waker.clear()
+        while self._calls.answers:
+            dealer.send(self._calls.answers.popleft())
+        dealer.look(math.inf, time.perf_counter())
+        if (membership := exchange(dealer, partial(make_query, self._member.machine), self._calls.take)) is not None:
+            self._member.follow(membership)
+        self._search(dealer.is_open, time.monotonic())
 
-    def _tell(self, text: str, reason: str) -> None:
-        if reason != self._error:
-            self._error = reason
-            log_state(text, {"reason": reason}, "error")
+    def _search(self, is_connected: bool, at_s: float) -> None:
+        """While the controller is lost, try all its hosts for a moment, after longer and longer pauses."""
+        if not is_connected and at_s < self._search_at_s:
+            return
+        if not is_connected and len(self._dealers) == 1:
+            self._search_at_s = at_s + min(self._pause_s, ANSWER_S)
+            self._connect(self._member.machine.controller_hosts)
+            return
+        if is_connected:
+            self._pause_s = AGAIN_S
+        elif found := [host for host, dealer in self._dealers.items() if dealer.can_send]:
+            self._member.move(found[0])
+        else:
+            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        self._search_at_s = at_s + self._pause_s
+        self._connect([self._member.machine.controller_host])
+
+    def _connect(self, hosts: list[str]) -> None:
+        for host in self._dealers.keys() - hosts:
+            self._dealers.pop(host).close()
+        for host in hosts - self._dealers.keys():
+            address = replace(self._member.machine, controller_host=host).controller
+            self._dealers[host] = self._context.dealer(address, is_watched=True, has_heartbeats=True, counts_attempts=True)
+
+
+def make_query(machine: Machine) -> MembershipQuery:
+    """The question of a running node.  A server also tells where it is now."""
+    query = MembershipQuery(request_id=0, number=machine.membership.number)
+    if machine.membership.tier == "device":
+        return query
+    exact = machine.options.address or ("" if is_wildcard(machine.listen) else host_of(machine.listen))
+    hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
+    return replace(query, place=Place(hosts=hosts, port=port_of(machine.listen)), is_exact=bool(exact))

@@ -44,7 +44,7 @@ def find_processes() -> tuple[dict[str, str], str]:
     if has_members(site) and (is_served(site) or joined is None or joined.controller_key == _read_key(site)):
         members = read_members(site)
         keys = site / "keys"
-        controller = from_this_host(with_key(members.listen, _read_key(site)))
+        controller = format_controller_address(site)
         folders = [folder for folder in machines if members.machine(_read_key(folder))]
     elif joined is not None:
         keys = machine_dir() / "keys"
@@ -58,6 +58,11 @@ def find_processes() -> tuple[dict[str, str], str]:
         if not machines[folder].is_person
     }
     return nodes | {"controller": controller}, str(keys)
+
+
+def format_controller_address(site: Path) -> str:
+    """The address at which this host reaches the controller of its site.  Raises InvalidConfig."""
+    return from_this_host(with_key(read_members(site).listen, _read_key(site)))
 
 
 def format_node_address(folder: Path, machine: Machine) -> str:

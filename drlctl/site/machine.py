@@ -1,7 +1,8 @@
 """A machine of a site: its folder, and how it joins.
 
-keys/           its own key, and the keys that the controller has told it
-machine.json    its controller, its options, and its last membership
+keys/           its own key
+machine.json    its controller, its options, and its last membership; machine.spare is a second copy
+files/          its releases
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
-from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.files import encode_json, locked, read_with_spare, write_atomically, write_with_spare
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys, write_allowed
+from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
-from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, is_local, tcp_address
 from drlctl.site.members import HOW_TO_INVITE
@@ -74,9 +75,21 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
     controller_key: str
     controller_host: str
+    """The one at which it has last reached the controller."""
     controller_port: int
     membership: Membership
     options: NodeOptions = NodeOptions()
+    earlier_hosts: tuple[str, ...] = ()
+
+    @property
+    def controller_hosts(self) -> list[str]:
+        """All hosts at which the controller may be, the present one first."""
+        return list(dict.fromkeys([self.controller_host, *self.membership.controller_hosts, *self.earlier_hosts]))
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """The addresses of all servers above, the preferred first."""
+        return tuple(address for server in self.membership.above for address in self.addresses(server))
 
     @property
     def controller(self) -> str:
@@ -113,18 +126,14 @@ def everywhere(port: int) -> str:
 
 def read_machine(folder: Path) -> Machine | None:
     """None if the machine has not joined.  Raises InvalidConfig."""
-    path = folder / MACHINE_NAME
-    if not path.exists():
-        return None
-    return read_json(path, Machine, "a machine of a site", error=InvalidConfig, fix=f"remove {folder}, and join with a new token")
+    return read_with_spare(
+        folder / MACHINE_NAME, Machine, "a machine of a site", InvalidConfig, f"remove {folder}, and join with a new token"
+    )
 
 
 def save_machine(folder: Path, machine: Machine) -> None:
-    """Write its keyring, which a running node follows, and then its file.  Raises OSError."""
-    above = {server.key: machine.addresses(server) for server in machine.membership.above}
-    write_allowed(folder / "keys", [replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed])
-    if machine != read_machine(folder):
-        write_json(folder / MACHINE_NAME, machine)
+    """Write its file.  Raises OSError."""
+    write_with_spare(folder / MACHINE_NAME, encode_json(machine))
 
 
 def machine_name(given: str = "") -> str:
@@ -157,6 +166,7 @@ def own_key(folder: Path) -> OwnKey:
 def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
     """Join the token's site with a new key, unless the machine is a member.  `host`: of the controller, in place of the token's.
 
+    A machine that joins again keeps its options, and its name unless one is given.
     Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
     """
     with locked(folder / ".joining.lock"):
@@ -166,7 +176,7 @@ def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
 def ask_membership(folder: Path, machine: Machine) -> Membership:
     """The membership as the controller tells it now.  Raises NotAllowed for a member that was removed, and PeerLost."""
     query = MembershipQuery(request_id=0)
-    return _ask(own_key(folder), machine.controller_key, [machine.controller_host], machine.controller_port, query, ANSWER_S)[1]
+    return _ask(own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, ANSWER_S)[1]
 
 
 def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
@@ -176,9 +186,16 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         return _join(folder, token, name, hosts, ANSWER_S)
     if known.controller_key != token.controller.hex():
         raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
+    hosts = [host] if host else list(dict.fromkeys([known.controller_host, *hosts]))
     try:
-        _ask(own_key(folder), known.controller_key, [host or known.controller_host], known.controller_port, MembershipQuery(request_id=0))
-    except NotAllowed:
+        _ask(
+            Keyring(folder / "keys").own,
+            known.controller_key,
+            [host] if host else known.controller_hosts,
+            known.controller_port,
+            MembershipQuery(request_id=0),
+        )
+    except (NotAllowed, InvalidConfig):  # it was removed, or has lost its key
         return _join(folder, token, name, hosts, ANSWER_S)
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
         with contextlib.suppress(NotAllowed, PeerLost):
@@ -195,11 +212,15 @@ def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: 
     """The new key is on the disk before the controller hears of it, so that an interrupted attempt can be repeated with the same token."""
     attempt = folder / "joining"
     own = own_key(attempt)
+    known = read_machine(folder)
+    name = machine_name(name or (known.membership.name[:63] if known is not None else ""))
     query = JoinQuery(request_id=0, name=name, key=own.public, proof=own.sign(to_sign(token.key.public)))
     host, membership = _ask(token.key, token.controller.hex(), hosts, token.port, query, limit_s)
     for file in ("http.token", "own.key"):
         write_atomically(folder / "keys" / file, (attempt / "keys" / file).read_bytes())
     machine = Machine(controller_key=token.controller.hex(), controller_host=host, controller_port=token.port, membership=membership)
+    if known is not None and known.membership.tier == membership.tier:
+        machine = replace(machine, options=known.options)
     save_machine(folder, machine)
     shutil.rmtree(attempt)
     return machine
@@ -220,7 +241,7 @@ def _ask(
         while (rest_s := began_at_s + (GLANCE_S if _is_refused(dealers.values()) else limit_s) - time.monotonic()) > 0:
             poller.wait(rest_s)
             for host, dealer in dealers.items():
-                if (membership := exchange(dealer, query)) is not None:
+                if (membership := exchange(dealer, lambda: query)) is not None:
                     return host, membership
                 if dealer.num_refusals or _is_connected(dealer):
                     reached = host
@@ -245,17 +266,19 @@ def _is_connected(dealer: Dealer) -> bool:
     return dealer.monitor is not None and dealer.monitor.fd >= 0
 
 
-def exchange(dealer: Dealer, query: JoinQuery | MembershipQuery, on_call: Callable[..., None] | None = None) -> Membership | None:
+def exchange(
+    dealer: Dealer, make_query: Callable[[], JoinQuery | MembershipQuery], on_call: Callable[..., None] | None = None
+) -> Membership | None:
     """Send the question if the connection is new, and return the newest membership that has arrived.  It does not wait.
 
     `on_call` gets each DeviceCall and its tensors.  Raises NotAllowed with the controller's reason, and MalformedMessage.
     """
     while dealer.monitor is not None and dealer.monitor.wait(0.0):
         if dealer.next_change() == "opened":
-            dealer.send(to_frames(query))
+            dealer.send(to_frames(make_query()))
     newest = None
     while (frames := dealer.recv()) is not None:
-        answer, tensors = from_frames(frames)
+        answer, tensors = from_frames(frames, MAX_LIST_BYTES)
         if isinstance(answer, DeviceCall) and on_call is not None:
             on_call(answer, tensors)
             continue

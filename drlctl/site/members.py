@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import secrets
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,14 +14,17 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, unknown_name
-from drlctl.runtime.files import locked, read_json, write_json
+from drlctl.runtime.files import encode_json, locked, read_with_spare, spare_of, write_json, write_with_spare
 from drlctl.runtime.keys.identity import curve_key, is_signed
 from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
 from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
 from drlctl.runtime.messages.site import Member, MemberKind
-from drlctl.site.tokens import to_sign
+from drlctl.runtime.transport.ip_version import hosts_for_others
+from drlctl.runtime.transport.sockets import from_this_host, host_of, is_wildcard
+from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
+MAX_CHANGES = 10_000
 REMEMBERED_S = 7 * 86400.0
 """Time after its expiry in which the holder of a token still hears why it does not work."""
 CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
@@ -77,6 +82,28 @@ class Members(msgspec.Struct, kw_only=True):
     invitations: list[Invitation] = []
     removed: list[str] = []
     """Keys that never join again."""
+    release: str = ""
+    """The hash of the release in use, so that each new one is a change."""
+    changes: list[int] = []
+    """The numbers of the last changes.  They rise in random even steps, so a restored site repeats none of those that it has lost."""
+    removed_after: int = -1
+    """The number before the last removal."""
+    ahead: dict[str, int] = {}
+    """Name of a machine that knows a lost change -> its number."""
+    given_up: list[int] = []
+    """The numbers of the lost changes that the owner has given up."""
+
+    @property
+    def number(self) -> int:
+        """That of the last change."""
+        return self.changes[-1] if self.changes else 0
+
+    @property
+    def public_hosts(self) -> tuple[str, ...]:
+        """The names under which other machines may reach the controller, the most likely first."""
+        if self.hosts or not is_wildcard(self.listen):
+            return self.hosts[:MAX_HOSTS] or (host_of(self.listen),)
+        return tuple(hosts_for_others()[:MAX_HOSTS]) or (host_of(from_this_host(self.listen)),)
 
     @property
     def everybody(self) -> list[Member]:
@@ -124,6 +151,7 @@ class Members(msgspec.Struct, kw_only=True):
             raise InvalidInput(unknown_name("machine", name, [member.name for member in self.everybody]))
         self._get_list(machine.tier).remove(machine)
         self.removed.append(machine.key)
+        self.removed_after = self.number
         for invitation in self.invitations:
             invitation.is_revoked |= invitation.id == machine.token
         return machine
@@ -141,6 +169,22 @@ class Members(msgspec.Struct, kw_only=True):
         of_people = {person.token for person in self.people}
         kept = [one for one in self.invitations if now_s < one.expires_at_s + REMEMBERED_S or one.id in of_people]
         self.invitations = [*kept, invitation]
+
+    def has_made(self, number: int) -> bool:
+        """Whether one of the site's last changes has this number."""
+        return bisect_left(self.changes, number) < bisect_right(self.changes, number)
+
+    def has_lost(self, number: int) -> bool:
+        """Whether a machine with this number knows a change that the site does not."""
+        is_older = number <= next(iter(self.changes), 0)
+        return not (is_older or self.has_made(number) or number in self.given_up)
+
+    def give_up_lost_changes(self) -> list[str]:
+        """Let the machines that are ahead of a restored controller follow it, and return their names."""
+        names = list(self.ahead)
+        self.given_up += set(self.ahead.values())
+        self.ahead = {}
+        return names
 
     # ------------------------------------------------------------ keyrings
 
@@ -175,7 +219,11 @@ class Members(msgspec.Struct, kw_only=True):
         above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
         return Membership(
-            name=machine.name, tier=machine.tier, allowed=(controller, *self._list_keys_of_people(), *peers), above=tuple(above)
+            name=machine.name,
+            tier=machine.tier,
+            allowed=(controller, *self._list_keys_of_people(), *peers),
+            above=tuple(above),
+            number=self.number,
         )
 
 
@@ -196,14 +244,15 @@ def time_text(at_s: float) -> str:
 
 def has_members(folder: Path) -> bool:
     """Whether `drlctl init` has made this folder."""
-    return (folder / MEMBERS_NAME).exists()
+    return (folder / MEMBERS_NAME).exists() or spare_of(folder / MEMBERS_NAME).exists()
 
 
 def read_members(folder: Path) -> Members:
     """The members of a site.  Raises InvalidConfig."""
-    if not has_members(folder):
+    members = read_with_spare(folder / MEMBERS_NAME, Members, "the members of a site", InvalidConfig, "restore it from a backup")
+    if members is None:
         raise InvalidConfig(f"{folder} has no site: run this on the controller's host, as the user who ran `drlctl init`")
-    return read_json(folder / MEMBERS_NAME, Members, "the members of a site", error=InvalidConfig, fix="restore it from a backup")
+    return members
 
 
 @contextlib.contextmanager
@@ -211,9 +260,13 @@ def changing_members(folder: Path) -> Iterator[Members]:
     """The members under a lock.  Unless the block fails, changes are saved, and the keyring follows.  Raises InvalidConfig and OSError."""
     read_members(folder)  # a folder without a site gets no lock file
     with locked(folder / ".members.lock"):
+        before = read_members(folder)
         members = read_members(folder)
-        before = msgspec.json.encode(members)
         yield members
-        if msgspec.json.encode(members) != before:
+        if replace(members, ahead=before.ahead) != before:  # else any device could make all others write their disks
+            members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
+        if members != before:
             write_json(folder / MEMBERS_NAME, members)
-        write_allowed(folder / "keys", members.keyring())
+        with contextlib.suppress(OSError):  # the controller works without these copies
+            write_allowed(folder / "keys", members.keyring())
+            write_with_spare(folder / MEMBERS_NAME, encode_json(members))

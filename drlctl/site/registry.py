@@ -1,39 +1,86 @@
-"""The part of the controller that admits machines, and tells them their peers."""
+"""The part of the controller that admits machines, tells them their peers, and knows which change each has confirmed.
+
+A machine with a number that the site never had is ahead: the controller was restored from a backup.
+Such a machine gets neither peers nor releases until the owner gives the lost changes up.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from drlctl.monitoring.health import blame
 from drlctl.runtime.errors import DrlctlError, NotAllowed
-from drlctl.runtime.files import file_state
+from drlctl.runtime.files import encode_json, file_state
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.keys.keyring import Holder, Keyring
-from drlctl.runtime.messages import DeviceReport, JoinQuery, Membership, MembershipQuery, Message, NodeReport, Observation, Place, Refused
+from drlctl.runtime.keys.keyring import Holder, Keyring, hold_allowed
+from drlctl.runtime.messages import (
+    TIERS,
+    DeviceReport,
+    JoinQuery,
+    Membership,
+    MembershipQuery,
+    Message,
+    NodeReport,
+    Observation,
+    Place,
+    Refused,
+    Tier,
+)
+from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.site import Member
 from drlctl.site.description import read_description
+from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, changing_members, read_members, seen_from
 
 log = logging.getLogger(__name__)
 
 REMOVED = "this machine was removed from its site; `drlctl join` with a new token admits it again"
+RESTORED = (
+    "knows changes that the controller has lost, and keeps its peers and its release; restore a newer backup, or repeat the removals"
+    " and releases since this one, and then run `drlctl rollback --to-backup`"
+)
+CONFIRM_S = 10.0
+MAX_NAMED = 8
+
+
+class SiteFacts(NamedTuple):
+    """What the members depend on, beside the owner's commands."""
+
+    release: str = ""
+    """The hash of the one in use."""
+    has_direct_route: bool = False
+    """Whether it lets devices send requests straight to the cloud."""
+    silent_clouds: frozenset[str] = frozenset()
 
 
 class Registry:
-    """The members of a site, as a running controller knows them.  Raises InvalidConfig and OSError for a damaged folder."""
+    """The members of a site, as a running controller knows them.  Raises InvalidConfig for a damaged folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._key = Keyring(folder / "keys").own.public
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
         """Key of a machine -> its latest connection, the question on it, and the host from which that came."""
-        self._told: dict[str, Membership] = {}
+        self._due: set[str] = set()
+        """The keys of the followers that are yet to be told."""
+        self._confirmed: dict[str, int] = {}
+        """Key of a machine -> the number that it has."""
         self._state: object = None
-        self._is_failing = False
-        self._has_direct_route = False
+        """Of the files when they were read; None if they must be read and completed again."""
+        self._is_incomplete = False
+        """Whether that is due at the next `follow`."""
+        self._facts = SiteFacts()
+        self._members = Members(listen="", http="")
+        self._hosts: tuple[str, ...] = ()
+        self._changed_at_s = 0.0
+        self._error = ""
         self._read()
 
     @property
@@ -46,20 +93,56 @@ class Registry:
         """The keys of the machines that were removed."""
         return self._members.removed
 
-    def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused:
-        """`source`: the host from which the question came; empty if that is the controller's own."""
+    def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused | None:
+        """None for a machine that is ahead.  `source`: the host from which the question came; empty if that is the controller's own."""
+        self.refresh()
         try:
             if isinstance(query, JoinQuery):
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
-            if (machine := self._members.machine(sender.key)) is None:
+            if (machine := self._by_key.get(sender.key)) is None:
                 raise NotAllowed(REMOVED if sender.key in self.removed else f"{sender.name} is not a machine of this site")
-            if machine in self._members.people:
-                return self._answer_person(machine, query)
+            membership = replace(self._membership(machine), request_id=query.request_id)
+            if machine.tier == "trainer":
+                return replace(membership, machines=tuple(self.machines), description=read_description(self._folder))
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
+        if query.number is None or machine.tier not in TIERS:
+            return membership
         self._followers[machine.key] = peer, query, source
-        self._told[machine.key] = self._membership(machine)
-        return replace(self._told[machine.key], request_id=query.request_id)
+        if self._place(machine) != machine.place:
+            self._state = None
+        self.confirm(machine.key, query.number)
+        return None if self.is_ahead(machine.key) else membership
+
+    def confirm(self, key: str, number: int) -> None:
+        """A machine has the membership with this number."""
+        if number and number != self._confirmed.get(key):
+            self._confirmed[key] = number
+            self._is_incomplete |= self.is_ahead(key)
+
+    def is_ahead(self, key: str) -> bool:
+        """Whether this machine knows a change that the controller has lost."""
+        return self._members.has_lost(self._confirmed.get(key, 0))
+
+    def list_unconfirmed(self) -> dict[Tier, list[str]]:
+        """As in ControllerReport."""
+        done = {key for key, number in self._confirmed.items() if self._members.has_made(number) and number > self._members.removed_after}
+        return {tier: [one.name for one in self.machines if one.tier == tier and one.key not in done][:MAX_NAMED] for tier in TIERS}
+
+    def find_problems(self, heard: Collection[str]) -> Iterator[Problem]:
+        """`heard`: the names of the machines that report."""
+        is_overdue = time.monotonic() - self._changed_at_s > CONFIRM_S
+        for machine in self.machines:
+            name = machine.name
+            if name not in heard:
+                yield blame("down", name, f"has joined, but does not report; check its power and network, or run `drlctl remove {name}`")
+            if self.is_ahead(machine.key):
+                yield blame("backup", name, RESTORED)
+            elif name in heard and is_overdue and self._confirmed.get(machine.key, self._members.number) != self._members.number:
+                yield blame("membership", name, "has not confirmed the site's last change; see its log, and start it again")
+        yield from (blame("backup", name, RESTORED) for name in self._members.ahead)
+        if fault := describe_disk(self._folder, self._error):
+            yield blame("disk", "controller", fault)
 
     def refusal(self, sender: Holder, message: Message) -> str:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
@@ -68,39 +151,41 @@ class Registry:
         if not sender.is_trusted:
             return "this key may only ask to join"
         claimed = message.tier if isinstance(message, NodeReport) else "device" if isinstance(message, DeviceReport | Observation) else None
-        tier = self._tiers.get(sender.key, claimed)
+        tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
         return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"
 
-    def changes(self, *, has_direct_route: bool = False) -> list[tuple[bytes, Membership | Refused]]:
-        """The memberships that have changed, each with its machine's connection.  Call it at least once a second.
-
-        `has_direct_route`: whether the release in use lets devices send requests straight to the cloud.
-        """
-        if has_direct_route != self._has_direct_route:
-            self._has_direct_route = has_direct_route
+    def follow(self, facts: SiteFacts) -> None:
+        """Take in the facts and the addresses of this host.  Call it once a second."""
+        hosts = self._members.public_hosts
+        if (facts, hosts) != (self._facts, self._hosts):
+            self._due.update(self._followers)
+        if facts != self._facts or self._is_incomplete or self._error:
             self._state = None
-        try:
-            if self._state == self._files() and all(self._place(machine) == machine.place for machine in self.machines):
-                return []
-            self._read()
-        except (DrlctlError, OSError) as exc:
-            if not self._is_failing:
-                log.error("the members of the site stay as they were: %s", exc)
-            self._is_failing = True
-            return []
-        self._is_failing = False
-        before = self._told
-        self._told = {machine.key: self._membership(machine) for machine in self.machines if machine.key in before}
-        gone = [(self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED)) for key in before.keys() - self._told.keys()]
-        return [*gone, *((self._followers[key][0], told) for key, told in self._told.items() if told != before[key])]
+        self._facts = facts
+        self._hosts = hosts
 
-    def _answer_person(self, person: Member, query: MembershipQuery) -> Membership:
-        if person.key in read_members(self._folder).removed:  # a person asks only once, and would not hear of it a moment later
-            raise NotAllowed(REMOVED)
-        membership = replace(self._membership(person), request_id=query.request_id)
-        if person.tier != "trainer":
-            return membership
-        return replace(membership, machines=tuple(self.machines), description=read_description(self._folder))
+    def refresh(self) -> None:
+        """Read the members again if they have changed."""
+        try:
+            if self._state != self._files():
+                self._read()
+        except DrlctlError as exc:
+            if not self._error:
+                log.error("the members of the site stay as they were: %s", exc)
+            self._error = str(exc)
+
+    def changes(self, *, only_servers: bool = False) -> list[tuple[bytes, Membership | Refused]]:
+        """The memberships that have changed, each with its machine's connection."""
+        self.refresh()
+        due = self._due & {server.key for server in self._servers.machines} if only_servers else self._due.copy()
+        self._due -= due
+        changes: list[tuple[bytes, Membership | Refused]] = []
+        for key in due:
+            if key not in self._by_key:
+                changes.append((self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED)))
+            elif not self.is_ahead(key):
+                changes.append((self._followers[key][0], self._membership(self._by_key[key])))
+        return changes
 
     def _admit(self, token_key: str, query: JoinQuery) -> Membership:
         with changing_members(self._folder) as members:
@@ -112,18 +197,40 @@ class Registry:
         return self._membership(machine)
 
     def _read(self) -> None:
-        """Read the folder, and save where the servers are."""
-        state = self._files()
-        with changing_members(self._folder) as members:
-            for machine in members.machines:
-                machine.place = self._place(machine)
+        """Read the members, and add what only the controller knows.  That takes effect even if it cannot be saved."""
+        self._state = self._files()
+        self._is_incomplete = False
+        try:
+            with changing_members(self._folder) as members:
+                self._complete(members)
+            self._error = ""
+        except OSError as exc:
+            members = read_members(self._folder)
+            self._complete(members)
+            self._error = str(exc)
         self._use(members)
-        self._state = state
+
+    def _complete(self, members: Members) -> None:
+        members.release = self._facts.release or members.release
+        members.machines.sort(key=lambda machine: machine.name in self._facts.silent_clouds)  # edges and jobs use the first cloud
+        for machine in members.machines:
+            machine.place = self._place(machine)
+            if members.has_lost(self._confirmed.get(machine.key, 0)):
+                members.ahead[machine.name] = self._confirmed[machine.key]
 
     def _use(self, members: Members) -> None:
+        if replace(members, ahead=self._members.ahead) != self._members:
+            self._due.update(self._followers)
+            self._changed_at_s = time.monotonic()
         self._members = members
         self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
-        self._tiers = {machine.key: machine.tier for machine in members.machines}
+        self._by_key = {member.key: member for member in members.everybody}
+        self._hosts = members.public_hosts
+        holders = members.keyring()
+        with suppress(OSError):  # with the file, a new token works at once
+            if (self._folder / "keys" / "allowed.json").read_bytes() == encode_json(holders):
+                holders = []
+        hold_allowed(self._folder / "keys", tuple(holders))
 
     def _place(self, machine: Member) -> Place | None:
         if machine.key not in self._followers or machine.tier == "device":
@@ -135,7 +242,7 @@ class Registry:
 
     def _membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self._members  # a device hears of no other device
-        return members.membership(machine, self._key, has_direct_route=self._has_direct_route)
+        return replace(members.membership(machine, self._key, has_direct_route=self._facts.has_direct_route), controller_hosts=self._hosts)
 
     def _files(self) -> object:
         return file_state(self._folder / MEMBERS_NAME), file_state(self._folder / "keys" / "allowed.json")

@@ -33,12 +33,13 @@ from drlctl.runtime.artifacts.release import (
 )
 from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
 from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, unknown_name
-from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.files import encode_json, locked, read_with_spare, spare_of, write_with_spare
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
 from drlctl.site.folder import RELEASES_NAME
 
+RESTORE_FILE = "restore it from a backup, or from the folder files/ of a device"
 NUM_KEPT = 5
 """The files of so many of the newest releases stay, and of so many that were in use."""
 
@@ -67,6 +68,8 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     trial: msgspec.Raw = msgspec.Raw(b"null")
     """The candidate's TrialState."""
     view: RolloutView = RolloutView()
+    has_failed: bool = False
+    """Whether the view's news are a problem."""
 
 
 class ReleaseFolder:
@@ -82,16 +85,24 @@ class ReleaseFolder:
 
     def numbers(self) -> list[int]:
         """Of all releases, the newest last."""
-        return sorted(int(path.stem) for path in self.path.glob("*.json") if path.stem.isascii() and path.stem.isdigit())
+        return sorted({int(path.stem) for path in self.path.glob("*.*") if path.stem.isascii() and path.stem.isdigit()})
 
     def read(self, number: int, signers: frozenset[str] | None = None) -> StoredRelease:
         """A release.  `signers`: public keys, one of which must have signed it; None: that does not matter.  Raises InvalidRelease."""
         path = self.path / f"{number}.json"
         try:
+            return self._read_file(path, number, signers)
+        except InvalidRelease:
+            with suppress(InvalidRelease):
+                return self._read_file(spare_of(path), number, signers)
+            raise
+
+    def _read_file(self, path: Path, number: int, signers: frozenset[str] | None) -> StoredRelease:
+        try:
             data = path.read_bytes()
             release = read_release(data)
         except (OSError, InvalidRelease) as exc:
-            raise InvalidRelease(f"cannot read release {number} from {path}: {exc}") from exc
+            raise InvalidRelease(f"cannot read release {number} from {path}: {exc}; restore it from a backup") from exc
         if release.number != number or (signers is not None and not is_signed_by(data, signers)):
             raise InvalidRelease(f"{path} was changed, or no trusted key has signed it; make it again with `drlctl release`")
         return StoredRelease(release, _file_of("release", data))
@@ -131,19 +142,17 @@ class ReleaseFolder:
     def _content(self, file: StoredFile) -> bytes:
         data = self.store.read(file.sha256) if file.num_bytes else b""
         if data is None:
-            raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; `drlctl release` copies it again")
+            raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; {RESTORE_FILE}")
         return data
 
     def last_order(self) -> Order | None:
         """None if there was none.  Raises InvalidRelease."""
-        path = self.path / "order.json"
-        return read_json(path, Order, "an order", error=InvalidRelease, fix="remove the file") if path.exists() else None
+        return read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
 
     def state(self) -> RolloutState:
         """As the controller has last saved it.  Raises InvalidRelease."""
-        path = self.state_path
-        fix = "if you remove the file, the controller starts with the release that was ordered last"
-        return read_json(path, RolloutState, "a rollout", error=InvalidRelease, fix=fix) if path.exists() else RolloutState()
+        fix = "if you remove it and rollout.spare, the controller starts with the release that was ordered last"
+        return read_with_spare(self.state_path, RolloutState, "a rollout", InvalidRelease, fix) or RolloutState()
 
     @property
     def state_path(self) -> Path:
@@ -196,7 +205,7 @@ class ReleaseFolder:
         release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
-        write_atomically(self.path / f"{release.number}.json", data)
+        write_with_spare(self.path / f"{release.number}.json", data)
         with suppress(InvalidRelease):  # nothing is removed while it is unknown what is needed
             self._remove_old()
         return stored
@@ -205,12 +214,12 @@ class ReleaseFolder:
         """Tell the controller to bring a release into use, within `writing`."""
         last = self.last_order()
         order = Order(id=max(last.id if last is not None else 0, self.state().order_id) + 1, number=number, mode=mode)
-        write_json(self.path / "order.json", order)
+        write_with_spare(self.path / "order.json", encode_json(order))
         return order
 
     def save(self, state: RolloutState) -> None:
         """Write the controller's state.  Raises OSError."""
-        write_json(self.state_path, state)
+        write_with_spare(self.state_path, encode_json(state))
 
     def _keep(self, name: str, data: bytes) -> StoredFile:
         file = _file_of(name, data)
@@ -228,7 +237,8 @@ class ReleaseFolder:
             models = [one for model in release.models for one in (model.manifest, *stored_files(self.manifest(model)))]
             needed.update(one.sha256 for one in (file, *release.policy_files, *models))
         for number in set(numbers) - kept:
-            (self.path / f"{number}.json").unlink()
+            for path in self.path.glob(f"{number}.*"):
+                path.unlink()
         for path in self._files.glob("[0-9a-f]" * 64):
             if path.name not in needed:
                 path.unlink()

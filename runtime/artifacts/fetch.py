@@ -6,11 +6,11 @@ The connection is not emulated, so downloads take the time of the real network.
 from __future__ import annotations
 
 import hashlib
+import math
 import time
+from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
-
-import numpy.typing as npt
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
@@ -24,15 +24,40 @@ from drlctl.runtime.messages import (
     NotHere,
     Refused,
 )
-from drlctl.runtime.transport.retry import RetransmissionTimer
+from drlctl.runtime.messages.artifacts import MAX_ASKED_CHUNKS
 from drlctl.runtime.transport.session import Session
 
 ANSWER_S = 10.0
 """Longest wait for an answer of the controller."""
-AGAIN_S = 0.2
-"""First wait before a query is repeated. It adapts to slow links (runtime/transport/retry.py)."""
+AGAIN_S = 1.0
+"""First wait before the open queries are repeated. It adapts to slow links."""
+QUEUE_S = 0.03
+"""The delay that a download may add to its link."""
+SMALLEST_WINDOW_BYTES = 8192
 
-Array = npt.NDArray[Any]
+
+class DownloadWindow:
+    """The bytes that may be on their way. The window grows until they begin to wait in a queue, so a download yields to requests.
+
+    Source: LEDBAT (RFC 6817, section 2.4), with round-trip times, and with steps in proportion to the window.
+    """
+
+    def __init__(self) -> None:
+        self.num_bytes = float(SMALLEST_WINDOW_BYTES)
+        self._least_s = math.inf
+        self._recent_s: deque[float] = deque(maxlen=4)
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The size of the next chunk."""
+        return min(max(SMALLEST_WINDOW_BYTES // 2, int(self.num_bytes / 8)), CHUNK_BYTES)
+
+    def adapt(self, num_bytes: int, round_trip_s: float) -> None:
+        """A chunk has arrived. In one round trip, the window at most doubles or halves."""
+        self._least_s = min(self._least_s, round_trip_s)
+        self._recent_s.append(round_trip_s)
+        room = max(-0.5, 1 - (min(self._recent_s) - self._least_s) / QUEUE_S)
+        self.num_bytes = min(max(SMALLEST_WINDOW_BYTES, self.num_bytes + room * num_bytes), MAX_ASKED_CHUNKS * CHUNK_BYTES)
 
 
 def fetch_manifest(session: Session, model: str) -> Manifest:
@@ -42,6 +67,12 @@ def fetch_manifest(session: Session, model: str) -> Manifest:
     if manifest.model != model:
         raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
     return manifest
+
+
+def fetch_parts(session: Session, file: StoredFile, store: ArtifactStore) -> None:
+    """Bring what is missing of a file onto the disk, with little memory. `fetch_file` verifies it, and has the same errors."""
+    for offset, data in _receive_chunks(session, file, store.count_bytes(file.sha256)):
+        store.add_part(file.sha256, offset, data)
 
 
 def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
@@ -77,38 +108,47 @@ def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | 
 
 
 def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) -> bytes:
-    data = bytearray(parts.beginning(file.sha256)[: file.num_bytes] if parts is not None else b"")
-    timer = RetransmissionTimer(AGAIN_S)
-    while len(data) < file.num_bytes:
-        chunk, tensors = _ask(session, ChunkQuery(sha256=file.sha256, offset=len(data)), timer)
-        due = min(CHUNK_BYTES, file.num_bytes - len(data))
-        if chunk.num_bytes != file.num_bytes or len(tensors) != 1 or tensors[0].nbytes != due:
-            raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got a part of one of {chunk.num_bytes}")
-        if parts is not None and len(data) + due < file.num_bytes:
-            parts.add_part(file.sha256, len(data), tensors[0].tobytes())
-        data += tensors[0].tobytes()
-    if parts is not None:
+    if parts is None:
+        data = b"".join(chunk for _, chunk in _receive_chunks(session, file, 0))
+    else:
+        fetch_parts(session, file, parts)
+        data = parts.beginning(file.sha256)
         parts.drop_parts(file.sha256)
     if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
         raise WrongContent(f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with {digest[:12]}")
-    return bytes(data)
+    return data
 
 
-def _ask(session: Session, query: ChunkQuery, timer: RetransmissionTimer) -> tuple[Chunk, list[Array]]:
-    """Send a query, repeat it until it is answered, and return the answer."""
-    until_s = time.perf_counter() + ANSWER_S
-    timer.send(time.perf_counter())
-    session.send(query)
-    while (now_s := time.perf_counter()) < until_s:
-        match session.receive(min(timer.wait_s, until_s - now_s)):
+def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator[tuple[int, bytes]]:
+    """The chunks from `offset` on, in order and with their offsets. After a silence, it asks again from the first missing one."""
+    window = DownloadWindow()
+    asked_at_s: dict[int, float] = {}
+    next_offset = offset
+    wait_s = AGAIN_S
+    heard_at_s = time.perf_counter()
+    while offset < file.num_bytes:
+        if time.perf_counter() - heard_at_s > ANSWER_S:
+            raise PeerLost(f"{session.address} did not deliver file {file.sha256[:12]} within {ANSWER_S:g} s")
+        while next_offset < file.num_bytes and next_offset + window.chunk_bytes <= offset + window.num_bytes:
+            session.send(ChunkQuery(sha256=file.sha256, offset=next_offset, max_bytes=window.chunk_bytes))
+            asked_at_s.setdefault(next_offset, time.perf_counter())
+            next_offset += window.chunk_bytes
+        match session.receive(wait_s):
             case None:
-                timer.send_again(time.perf_counter())
-                session.send(query)
-            case Chunk(sha256=query.sha256, offset=query.offset) as chunk, tensors:
-                timer.answered(time.perf_counter())
-                return chunk, tensors
+                window.num_bytes = SMALLEST_WINDOW_BYTES
+                next_offset = offset
+                wait_s *= 2
+            case Chunk(sha256=file.sha256) as chunk, [tensor] if chunk.offset <= offset < chunk.offset + tensor.nbytes:
+                if chunk.num_bytes != file.num_bytes:
+                    raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got one of {chunk.num_bytes}")
+                heard_at_s = time.perf_counter()
+                round_trip_s = heard_at_s - asked_at_s.pop(chunk.offset, -math.inf)
+                window.adapt(tensor.nbytes, round_trip_s)
+                wait_s = min(AGAIN_S + round_trip_s, ANSWER_S)
+                yield offset, tensor.tobytes()[offset - chunk.offset :]
+                offset = chunk.offset + tensor.nbytes
+                next_offset = max(next_offset, offset)
             case Refused(message=text), _:
                 raise NotAllowed(f"{session.address}: {text}")
-            case NotHere(sha256=query.sha256), _:
-                raise UnknownModel(f"file {query.sha256[:12]} is missing or damaged on the controller; `drlctl release` copies it again")
-    raise PeerLost(f"{session.address} did not deliver file {query.sha256[:12]} within {ANSWER_S:g} s")
+            case NotHere(sha256=file.sha256), _:
+                raise UnknownModel(f"file {file.sha256[:12]} is missing or damaged on the controller; restore it in files/ there")

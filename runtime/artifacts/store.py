@@ -2,7 +2,6 @@
 
     <directory>/<sha256>      one file each; its modification time is that of its last use
     <directory>/.<sha256>     the beginning of a file whose download has not ended
-    <directory>/names/<hash>  the SHA-256 of the file that has the name with this hash
 
 The directory is the whole state. Several nodes of a host may share it, and a file that another process evicts counts as missing. Files
 are written atomically, and verified when they are read as a whole.
@@ -44,7 +43,7 @@ class ArtifactStore:
     """Verified files. Thread-safe. `max_bytes` limits their total size."""
 
     def __init__(self, directory: Path, max_bytes: int, clock_ns: Callable[[], int] = time.time_ns) -> None:
-        self._directory = directory
+        self.directory = directory
         self._max_bytes = max_bytes
         self._clock_ns = clock_ns
         self._held: dict[Hashable, frozenset[str]] = {}
@@ -55,7 +54,7 @@ class ArtifactStore:
 
     def read(self, sha256: str) -> bytes | None:
         """The whole file, verified; None if it is missing. A corrupt file is removed and counts as missing."""
-        path = self._directory / sha256
+        path = self.directory / sha256
         try:
             data = path.read_bytes()
         except OSError:
@@ -75,7 +74,7 @@ class ArtifactStore:
             whole = self.read(sha256)
             return None if whole is None else FilePart(data=whole[:num_bytes], num_bytes=len(whole))
         try:
-            with (self._directory / sha256).open("rb") as file:
+            with (self.directory / sha256).open("rb") as file:
                 file.seek(offset)
                 return FilePart(data=file.read(num_bytes), num_bytes=file.seek(0, os.SEEK_END))
         except OSError:
@@ -92,55 +91,43 @@ class ArtifactStore:
         digest = hashlib.sha256(data).hexdigest()
         if digest != sha256:
             raise WrongContent(f"expected a file with sha256 {sha256[:12]}, got {len(data)} bytes with {digest[:12]}")
-        path = self._directory / sha256
+        path = self.directory / sha256
         with self._lock:
             try:
                 self._make_room(sha256, len(data))
                 write_atomically(path, data)
             except OSError as exc:
-                raise NotStored(f"cannot store a file of {len(data)} bytes in {self._directory}: {exc.strerror}") from exc
+                raise NotStored(f"cannot store a file of {len(data)} bytes in {self.directory}: {exc.strerror}") from exc
         self._touch(path)
 
     def beginning(self, sha256: str) -> bytes:
         """What `add_part` has stored of a file. It is not verified."""
         try:
-            return (self._directory / f".{sha256}").read_bytes()
+            return (self.directory / f".{sha256}").read_bytes()
         except OSError:
             return b""
+
+    def count_bytes(self, sha256: str) -> int:
+        """The size of a file, or else of its beginning. It is not verified."""
+        for name in (sha256, f".{sha256}"):
+            with suppress(OSError):
+                return (self.directory / name).stat().st_size
+        return 0
 
     def add_part(self, sha256: str, offset: int, data: bytes) -> None:
         """Store a part of a file, so that its download can go on after a break. Raises NotStored, and then frees all parts."""
         try:
-            self._directory.mkdir(parents=True, exist_ok=True)
-            with os.fdopen(os.open(self._directory / f".{sha256}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            self.directory.mkdir(parents=True, exist_ok=True)
+            with os.fdopen(os.open(self.directory / f".{sha256}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                 file.seek(offset)
                 file.write(data)
         except OSError as exc:
             self.drop_parts(sha256)
-            raise NotStored(f"cannot store file {sha256[:12]} in {self._directory}: {exc.strerror}") from exc
+            raise NotStored(f"cannot store file {sha256[:12]} in {self.directory}: {exc.strerror}") from exc
 
     def drop_parts(self, sha256: str) -> None:
         """Remove what `add_part` has stored of a file."""
-        _remove(self._directory / f".{sha256}")
-
-    def set_name(self, name: str, sha256: str) -> None:
-        """Let `named` find a file, also after a restart. If the disk does not allow that, the log says so."""
-        if self.named(name) != sha256:
-            try:
-                write_atomically(self._name_path(name), sha256.encode())
-            except OSError as exc:
-                log.warning("the next start must fetch its models again, because %s cannot be written: %s", self._directory, exc.strerror)
-
-    def named(self, name: str) -> str:
-        """The SHA-256 of the file with this name, which may have been evicted; empty if there is none."""
-        try:
-            sha256 = self._name_path(name).read_text(encoding="ascii", errors="replace")
-        except OSError:
-            return ""
-        return sha256 if _NAME.fullmatch(sha256) else ""
-
-    def _name_path(self, name: str) -> Path:
-        return self._directory / "names" / hashlib.sha256(name.encode()).hexdigest()
+        _remove(self.directory / f".{sha256}")
 
     def hold(self, holder: Hashable, hashes: Collection[str]) -> None:
         """Exclude these files from eviction, even if they do not exist yet, until `holder` holds others."""
@@ -172,7 +159,7 @@ class ArtifactStore:
                 excess -= size
         if excess > 0:
             raise NotStored(
-                f"no space for {num_bytes} bytes in the store {self._directory}, which is limited to {self._max_bytes} bytes and in use:"
+                f"no space for {num_bytes} bytes in the store {self.directory}, which is limited to {self._max_bytes} bytes and in use:"
                 " set a larger store_bytes"
             )
         for path in victims:
@@ -180,7 +167,7 @@ class ArtifactStore:
 
     def _kept(self) -> Iterator[tuple[int, int, Path]]:
         """(last use in ns, bytes, path) of each fetched file."""
-        for path in self._directory.iterdir() if os.path.isdir(self._directory) else ():
+        for path in self.directory.iterdir() if os.path.isdir(self.directory) else ():
             if _NAME.fullmatch(path.name):
                 try:
                     status = path.stat()

@@ -78,7 +78,7 @@ class Process:
         self.name = name
         self._argv = argv
         self._timeout_s = timeout_s
-        self._log = log
+        self._log = Path(os.devnull) if shows_log else log
         self._shows_log = shows_log
         self._start(waits=waits)
 

@@ -1,7 +1,7 @@
 """A folder with the key of this host or user, and the keys of others that may connect.
 
     own.key         the secret key, 64 hexadecimal digits
-    allowed.json    the keys of others, with their names and roles
+    allowed.json    the keys of others, with their names and roles; the node of a site has them in memory instead
     http.token      the password of the controller's status pages
 
 All files are readable by their owner only. Running processes notice changes of `allowed.json` within CHECK_S.
@@ -22,19 +22,21 @@ import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
 from drlctl.runtime.files import (
+    encode_json,
     file_state,
     locked,
     machine_dir,
     read_json,
     user_id,
     write_atomically,
-    write_json,
+    write_if_changed,
 )
 from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
+MIN_TOKEN_CHARS = 12
 
 Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
 """`client`: sends requests. `trainer`: starts and signs training jobs.
@@ -63,6 +65,9 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
         return self.roles != ("invited",)
 
 
+_in_memory: dict[Path, tuple[Holder, ...]] = {}
+
+
 class Keyring:
     """The keys in a folder. Raises InvalidConfig if it has no own key."""
 
@@ -70,12 +75,11 @@ class Keyring:
         self.folder = folder
         try:
             self.own = OwnKey(bytes.fromhex((folder / "own.key").read_text(encoding="ascii")))
-        except OSError as exc:
+        except (OSError, ValueError) as exc:
             raise InvalidConfig(
-                f"no key in {folder} ({exc.strerror}): `drlctl join` with a token of `drlctl token new client` makes one"
+                f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from a backup,"
+                " or run `drlctl join` with a token of `drlctl token new`"
             ) from exc
-        except ValueError as exc:
-            raise InvalidConfig(f"{folder / 'own.key'} is not a secret key: {exc}") from exc
         if user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
             log.warning("other users can read the secret key %s: run chmod 600 on it, or replace it", folder / "own.key")
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
@@ -106,7 +110,7 @@ class Keyring:
 
     def _current(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder."""
-        if time.monotonic() >= self._check_at_s:
+        if time.monotonic() >= self._check_at_s or _in_memory.get(self.folder, self._state) is not self._state:
             self._check_at_s = time.monotonic() + CHECK_S
             self.refresh()
         return self._by_curve_key
@@ -117,10 +121,10 @@ class Keyring:
             self._read()
 
     def _read(self) -> None:
-        state = file_state(self.folder / "allowed.json")
+        state = _in_memory.get(self.folder) or file_state(self.folder / "allowed.json")
         if state == self._state:
+            self._state = state
             return
-        self._state = state
         try:
             allowed = read_allowed(self.folder)
             by_key = {curve_key(each.key): each for each in allowed if each.roles}
@@ -128,6 +132,7 @@ class Keyring:
             log.error("nobody else may connect: %s", exc)
             by_key = {}
         self._by_curve_key = by_key | {self.own.curve_public: self._self}
+        self._state = state
 
 
 def keys_dir() -> Path:
@@ -155,26 +160,34 @@ def make_keys(folder: Path) -> None:
 
 
 def read_token(folder: Path) -> str:
-    """The password of the status pages, which is never empty. Raises InvalidConfig."""
+    """The password of the status pages. A lost one is replaced. If the disk takes no new one, nobody knows it."""
     path = folder / "http.token"
-    try:
-        token = path.read_text(encoding="ascii").strip()
-    except (OSError, ValueError) as exc:
-        raise InvalidConfig(f"no token in {path}: {exc}") from exc
-    if not token:
-        raise InvalidConfig(f"{path} is empty, expected the password of the status pages: `openssl rand -hex 24 > {path}` writes one")
+    with suppress(OSError, ValueError):
+        if len(token := path.read_text(encoding="ascii").strip(" \t\r\n\0")) >= MIN_TOKEN_CHARS:
+            return token
+    log.warning("%s has no password of %d characters or more, so the pages get a new one", path, MIN_TOKEN_CHARS)
+    token = secrets.token_urlsafe(24)
+    with suppress(OSError):
+        write_atomically(path, token.encode())
     return token
+
+
+def hold_allowed(folder: Path, holders: tuple[Holder, ...]) -> None:
+    """Let this process use these keys in place of the folder's list, or without any that list again."""
+    if not holders:
+        _in_memory.pop(folder, None)
+    else:
+        _in_memory[folder] = holders
 
 
 def read_allowed(folder: Path) -> tuple[Holder, ...]:
     """The keys of others. Raises InvalidConfig."""
+    if (held := _in_memory.get(folder)) is not None:
+        return held
     path = folder / "allowed.json"
     return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig) if path.exists() else ()
 
 
 def write_allowed(folder: Path, holders: list[Holder]) -> None:
     """Replace the keys of others, also a damaged list.  Nothing is written if they stay the same.  Raises OSError."""
-    with suppress(InvalidConfig):
-        if tuple(holders) == read_allowed(folder):
-            return
-    write_json(folder / "allowed.json", holders)
+    write_if_changed(folder / "allowed.json", encode_json(holders))

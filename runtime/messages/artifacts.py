@@ -3,7 +3,7 @@
     client  ManifestQuery(model)        ──►  device      ──►  ManifestFound and the manifest, or Refused
     node    ChunkQuery(sha256, offset)  ──►  controller  ──►  Chunk and its bytes, or NotHere
 
-A node asks for the chunks of a file one at a time, so that answers and heartbeats are not delayed by whole files.
+A node asks for only so many bytes at a time as its link carries, so that answers and heartbeats do not wait behind whole files.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from drlctl.runtime.messages.common import Name
 
 CHUNK_BYTES = 64 * 1024
 """Largest chunk. It takes half a second on the slowest links of the shipped scenarios, and 5 ms at 100 Mbit/s."""
+MAX_ASKED_CHUNKS = 24
+"""Most chunks that a node waits for. They allow 125 Mbit/s at a round trip of 100 ms."""
 MAX_FILE_BYTES = 1 << 30
 
 
@@ -41,10 +43,11 @@ class ChunkQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     sha256: Sha256
     offset: FileBytes
+    max_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES)] = CHUNK_BYTES
 
 
 class Chunk(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Answer to ChunkQuery. One uint8 tensor follows: at most `CHUNK_BYTES` of the file's `num_bytes`, from `offset` on."""
+    """Answer to ChunkQuery. One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on."""
 
     sha256: Sha256
     offset: FileBytes

@@ -7,6 +7,7 @@ import msgspec
 from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews
+from drlctl.runtime.messages.health import Condition, Problem
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
@@ -169,6 +170,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     deadline_s: NotNegative = 0.0
     """Of a device: `workload.deadline_s` of its site; 0 if it has none."""
     goals: GoalViews = ()
+    condition: Condition = Condition()
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -179,26 +181,18 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     stopping: bool
     decisions: dict[str, int] = {}
     """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
-    troubles: dict[str, str] = {}
-    """Name of a device -> `PolicyView.trouble`; of the first few devices that have one."""
-    drift: dict[str, tuple[Drift, ...]] = {}
-    """Name of a device -> its parts that are beyond the limit; of the first few devices that have some."""
+    problems: tuple[Problem, ...] = ()
+    """The first few of each kind."""
+    unconfirmed: dict[Tier, list[str]] = {}
+    """The first few machines of each tier that have not confirmed the last removal."""
     page: str = ""
     """Address of the live page; empty for none."""
     software: Software = ""
-    upgrades: tuple[str, ...] = ()
-    """As in StatusReport."""
     device_software: dict[str, Software] = {}
     """Name of a device -> its version; of the first few devices that have another one than the controller."""
     rollout: RolloutView = RolloutView()
     num_devices: Count = 0
     """The devices that it follows."""
-    num_troubled: Count = 0
-    """Nodes with a fault. `troubles` has only the first few."""
-    num_drifting: Count = 0
-    """The same for `drift`."""
-    limits: tuple[str, ...] = ()
-    """Why it has lately not followed all devices, as sentences."""
     routes: RouteMap = RouteMap()
     """Of all its devices, with their recent requests."""
     goals: tuple[GoalSummary, ...] = ()

@@ -8,6 +8,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status
 from drlctl.runtime.messages.goals import GoalViews
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
@@ -122,6 +123,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     goals: GoalViews = ()
     num_omitted: Count = 0
     """Requests before these that no report has, because of the budget for traffic."""
+    condition: Condition = Condition()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

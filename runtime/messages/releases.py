@@ -15,16 +15,15 @@ import msgspec
 
 from drlctl.runtime.messages.artifacts import FileBytes, Sha256
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tier
+from drlctl.runtime.messages.health import Condition, Error
 
-MAX_ERROR_CHARS = 500
+KILLS = "release {} has ended the node twice, perhaps for lack of memory"
+"""The error of a node that no longer tries a release."""
 MAX_TURN_REQUESTS = 120
 """Most requests of a device in one turn of a trial. So a candidate does not go on deciding if the controller fails."""
 
 Digest = Annotated[str, msgspec.Meta(max_length=64)]
 """The digest of a policy; empty for none."""
-
-
-Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
 
 
 class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +46,7 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     """Controller to node: the releases that it should hold."""
 
     present: ReleaseRef | None = None
-    """None before a node has heard from its controller."""
+    """None: the node keeps the release that it has."""
     candidate: ReleaseRef | None = None
     """A release that is being fetched or tested."""
     turn: TrialTurn | None = None
@@ -63,8 +62,6 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """All that are ready for requests."""
     error: Error = ""
     """Why it cannot load a release of the rollout."""
-    fallback: Error = ""
-    """Why its backend or accelerator does not compute a model."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -73,6 +70,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     name: Name
     tier: Tier
     release: ReleaseView
+    condition: Condition = Condition()
 
 
 class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,22 +107,9 @@ class PolicyView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     digests: dict[Name, Digest] = {}
     """Model -> its policy.  Reports to the controller leave it out."""
-    error: Error = ""
-    """As in ReleaseView."""
     controller: Literal["none", "connected", "unreachable"] = "none"
     failure: Error = ""
     """Why a policy in use has lately given no valid decisions; empty if none has failed."""
-
-    @property
-    def trouble(self) -> str:
-        """What is wrong, as the rest of a sentence that begins with the device's name; empty if nothing is."""
-        if self.error:
-            return f"cannot use its controller's release: {self.error}"
-        if self.failure:
-            return f"decides with its fallback, because {self.failure}"
-        if self.controller == "unreachable":
-            return "does not reach its controller, and goes on deciding"
-        return ""
 
 
 ReleaseMessage = Rollout | NodeReport

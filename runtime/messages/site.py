@@ -7,6 +7,8 @@ machine                                  controller
                                     ◄──  Membership; also sent when it changes
                                     ◄──  DeviceCall, on the same connection
   DeviceAnswer                      ──►
+
+A node confirms a membership with its number, in the Condition of each report.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.keys.keyring import Holder
-from drlctl.runtime.messages.common import Name, Tier
+from drlctl.runtime.messages.common import Count, Name, Tier
 
 PublicKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Host = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z:][0-9A-Za-z:._-]{0,252}\Z")]
@@ -53,6 +55,8 @@ class MembershipQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Of a server."""
     is_exact: bool = False
     """Whether its operator has named the host.  If not, the controller puts first the one from which the question came."""
+    number: Count | None = None
+    """Of the membership that a running node has.  None: a command asks, and wants only one answer."""
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +91,9 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Only for a trainer: all machines of the site."""
     description: str = ""
     """Only for a trainer: the site's description."""
+    number: Count = 0
+    """That of the site's last change."""
+    controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
 
 
 class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):

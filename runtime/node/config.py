@@ -44,7 +44,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     discover: bool = False
     """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
     edges_in_keyring: bool = False
-    """Device only: also use the edges whose addresses are in its keyring, where `drlctl join` writes them."""
+    """Device only: also use the edges whose addresses are in its keyring."""
     announce: bool = False
     """Edge only: announce it on the local network."""
     controller: str = ""

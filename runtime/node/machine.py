@@ -17,6 +17,7 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS, UNREACHED, Condition
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.node.releases import HeldRelease, Releases
 from drlctl.runtime.protocol import events
@@ -30,6 +31,7 @@ from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
+from drlctl.runtime.protocol.reports.recent_faults import RecentFaults
 from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
@@ -74,6 +76,8 @@ class NodeMachine:
         self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
         self._providers: dict[str, tuple[str, ...]] = {}
         self.episodes = EpisodeStarts(peers, downstream)
+        self.condition = Condition()
+        self._recent_faults = RecentFaults(identity.tier)
         self._notes = StateNotes()
         self._other_versions = OtherVersions(identity.name)
 
@@ -252,8 +256,8 @@ class NodeMachine:
     def _on_tick(self, tick: events.Tick) -> list[Effect]:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
         self._providers = self._providers if tick.providers is None else tick.providers
-        if tick.fallback is not None:
-            self.releases.fallback = tick.fallback
+        if tick.condition is not None:
+            self.update_condition(tick.condition, tick.at_s)
         if tick.num_workers and tick.num_workers != self._own_speeds.cores:
             self._own_speeds = replace(self._own_speeds, cores=tick.num_workers)
             self.scheduler.resize(tick.num_workers)
@@ -275,6 +279,14 @@ class NodeMachine:
         return out
 
     # ------------------------------------------------------------ reports
+
+    def update_condition(self, of_process: Condition, at_s: float) -> None:
+        """Add the faults of requests and peers to those that the process knows."""
+        faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
+        if self.identity.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
+            faults["link"] = UNREACHED.format("cloud")
+        found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
+        self.condition = Condition(self.identity.instance, of_process.membership, found)
 
     def telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable nodes above."""
@@ -333,6 +345,7 @@ class NodeMachine:
             software=SOFTWARE_VERSION,
             upgrades=self._other_versions.sentences(at_s),
             release=self.releases.view,
+            condition=self.condition,
         )
 
     # ------------------------------------------------------------ episodes, the end, and errors

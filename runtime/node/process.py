@@ -33,6 +33,7 @@ from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
 from drlctl.runtime.messages import Outcome, StatusReport
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
@@ -49,6 +50,7 @@ from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoad
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
+from drlctl.runtime.protocol.peers.cloud_choice import CloudChoice
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import printable_block
@@ -93,6 +95,8 @@ class NodeLoop:
         `policies`: None if the node runs no learned policy. `configurator`: None if releases do not change its configuration.
         """
         self._config = config
+        self._configurator = configurator
+        self._clouds = CloudChoice()
         self._on_status = on_status
         self._on_outcome = on_outcome
         self._quick: deque[events.Run | events.RunBatch] = deque()
@@ -174,6 +178,8 @@ class NodeLoop:
 
     def __exit__(self, *exc: object) -> None:
         self._stack.close()
+        if self._num_stops:
+            self._releases.record.stop()
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
@@ -183,11 +189,26 @@ class NodeLoop:
     def _in_use(self) -> dict[str, Engine]:
         return {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
 
-    def _describe_fallback(self) -> str:
+    def _read_condition(self) -> Condition:
+        condition = self._configurator.condition if self._configurator is not None else Condition()
         unknown = [
             f"--backend names {name}, which is no model of the site" for name in self._config.backend.urls.keys() - {"", *self._in_use}
         ]
-        return "; ".join([*(f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)), *unknown])
+        if reasons := [*(f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)), *unknown]:
+            condition.faults["provider"] = f"has fallen back: {'; '.join(reasons)}; see its log"
+        return condition
+
+    def _follow_membership(self, at_s: float) -> None:
+        if self._keyring is not None and self._keyring.edges() != self._in_keyring:
+            self._in_keyring = self._keyring.edges()
+            self._tell_edges()
+        if self._configurator is None:
+            return
+        ends = self._sockets.redirect("controller", self._config.controller.encode(), self._configurator.controller)
+        if self._config.tier == "edge" and (up := self.machine.node.peers.up) is not None:
+            ends += self._sockets.redirect("up", up.name, self._clouds.choose(self._configurator.above, up.takes_work, at_s))
+        for event in ends:
+            self._handle(event)
 
     def _count_workers(self) -> int:
         """The number that the site has set, or else the most that any model can use: on its backend, or on this host's cores."""
@@ -202,6 +223,7 @@ class NodeLoop:
 
     def run(self) -> None:
         """Process events until `stop` is called."""
+        self.machine.node.update_condition(self._read_condition(), time.perf_counter())
         self._tick()
         while not self._is_done():
             longest_s = LONGEST_WAIT_S if self._stop_at_s == math.inf else STOPPING_WAIT_S
@@ -284,9 +306,10 @@ class NodeLoop:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
         self._next_memory_s = at_s + 1.0
-        if self._keyring is not None and self._keyring.edges() != self._in_keyring:
-            self._in_keyring = self._keyring.edges()
-            self._tell_edges()
+        condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
+        self._follow_membership(at_s)
+        if self._releases.record.is_due(at_s):
+            self._releases.submit(events.Tick(at_s=at_s))
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
         self._handle(
@@ -296,7 +319,7 @@ class NodeLoop:
                 providers=self.providers(),
                 speeds=speeds,
                 traffic_bytes=self._sockets.count_traffic(),
-                fallback=self._describe_fallback(),
+                condition=condition,
                 num_workers=self._count_workers(),
             )
         )
@@ -413,8 +436,9 @@ def run_node(
             "pid": os.getpid(),
             "providers": node.providers(),
         }
-        sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
-        sys.stdout.flush()
+        with suppress(OSError):  # it may go to a full disk
+            sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
+            sys.stdout.flush()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them

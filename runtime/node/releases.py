@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout
-from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.protocol.events import CancelLoad, Instruction, KeepRelease, LoadRelease, Note, ReleaseLoaded
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
@@ -60,7 +60,6 @@ class Releases:
         """Whether the controller has answered on the present connection."""
         self.loading: ReleaseRef | None = None
         """There is one such job at a time, whatever the controller sends."""
-        self.fallback = ""
         self._use = use
         self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
         self._is_cancelled = False
@@ -86,7 +85,6 @@ class Releases:
             present=self.present.ref.number if self.present.ref is not None else 0,
             held=tuple(release.ref.number for release in self.held if release.ref is not None),
             error=next((each.error for each in self._wanted.values() if each.error), ""),
-            fallback=self.fallback[:MAX_ERROR_CHARS],
         )
 
     # ------------------------------------------------------------ events

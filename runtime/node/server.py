@@ -107,7 +107,9 @@ class ServerMachine:
     def _report(self) -> list[Effect]:
         if not self._is_open:
             return []
-        report = NodeReport(name=self.node.identity.name, tier=self.node.identity.tier, release=self.node.releases.view)
+        report = NodeReport(
+            name=self.node.identity.name, tier=self.node.identity.tier, release=self.node.releases.view, condition=self.node.condition
+        )
         return [Send(target="controller", peer=self._controller, message=report)]
 
     @property

@@ -49,13 +49,27 @@ class NodeSockets:
         """As in Tick."""
         return round(sum(traffic_bytes[address] for address in self._addresses))
 
-    def add(self, source: Source, address: bytes) -> None:
-        """Connect to a peer or a controller. Raises InvalidConfig for an invalid address."""
-        dealer = self._dealers[source, address] = self._context.dealer(address.decode(), is_watched=True, counts_attempts=True)
+    def add(self, source: Source, address: bytes, instead: str = "") -> None:
+        """Connect to a peer or a controller. Events have its `address`, even if another is used `instead`. Raises InvalidConfig."""
+        dealer = self._dealers[source, address] = self._context.dealer(instead or address.decode(), is_watched=True, counts_attempts=True)
         self._addresses.add(dealer.address)
         for endpoint in dealer.endpoints:
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
             self.poller.add(endpoint)
+
+    def redirect(self, source: Source, address: bytes, instead: str) -> list[ConnectionChanged]:
+        """Lead a connection to another address from now on, or with "" nowhere. Returns the end of the old one."""
+        dealer = self._dealers.get((source, address))
+        if instead == (dealer.address if dealer is not None else ""):
+            return []
+        if dealer is not None:
+            self._remove(source, address)
+        try:
+            if instead:
+                self.add(source, address, instead)
+        except InvalidConfig as exc:
+            log.warning("cannot connect to another address: %s", exc)
+        return [ConnectionChanged(source=source, peer=address, change="closed", at_s=time.perf_counter())]
 
     def _remove(self, source: Source, address: bytes) -> None:
         dealer = self._dealers.pop((source, address))

@@ -17,6 +17,7 @@ from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import Message, ReleaseRef, Speed
 from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -209,8 +210,8 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """As in NodeTelemetry; None: not read again."""
     traffic_bytes: int = 0
     """All that the process has exchanged with the nodes above and the controller; 0: not read again."""
-    fallback: str | None = None
-    """As in ReleaseView; None: not read again."""
+    condition: Condition | None = None
+    """What the process knows of it; None: not read again."""
     num_workers: int = 0
     """Requests to compute at the same time; 0: as before."""
 

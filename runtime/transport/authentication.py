@@ -7,7 +7,9 @@ The handler knows connections only until they are accepted, so the receiver chec
 from __future__ import annotations
 
 import logging
+import math
 import threading
+import time
 
 import zmq
 
@@ -29,6 +31,8 @@ class Gatekeeper:
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], server: zmq.Socket[bytes], keyring: Keyring) -> None:
         self._keyring = keyring
         self._refused: set[tuple[bytes, ...]] = set()
+        self.last_refusal = ("", -math.inf)
+        """The host of the last unknown key, and the time by `time.monotonic`."""
         self._stopping = threading.Event()
         self._zap = context.socket(zmq.REP)
         self._zap.setsockopt(zmq.LINGER, 0)
@@ -60,6 +64,7 @@ class Gatekeeper:
         self._keyring.refresh()  # a machine connects with its key a moment after it has joined
         holder = self._keyring.holder(credentials[0]) if mechanism == b"CURVE" and len(credentials) == 1 else None
         if holder is None:
+            self.last_refusal = address.decode(errors="replace"), time.monotonic()
             self._log_refusal(address, credentials)
             # "temporary", because clients never try again after 400, also if the key is allowed later
             self._zap.send_multipart([version, request_id, b"300", b"this key is not allowed", b"", b""])

@@ -29,6 +29,8 @@ from drlctl.runtime.transport.compatibility import MAGIC, check_version, unknown
 MAX_FRAMES = 1 + MAX_TENSORS
 """A header and the tensors."""
 MAX_HEADER_BYTES = 64 * 1024
+MAX_LIST_BYTES = 16 << 20
+"""The same for a controller's lists of members and problems. A member takes about 130 bytes."""
 HEADER_BYTES = 160
 """Estimated header size of a Work message (measured: 120 to 180)."""
 
@@ -63,9 +65,9 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Fram
     return frames
 
 
-def from_frames(frames: Sequence[Frame]) -> tuple[Message, list[np.ndarray]]:
+def from_frames(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> tuple[Message, list[np.ndarray]]:
     """A message and its decoded tensors. Raises MalformedMessage."""
-    envelope = _open(frames)
+    envelope = _open(frames, max_header_bytes)
     if envelope.codec != IDENTITY:
         return envelope.message, unpack(_payload(envelope, frames)).tensors
     return envelope.message, [read_raw(frame, spec) for spec, frame in zip(envelope.tensors, frames[1:], strict=True)]
@@ -85,16 +87,16 @@ def unseal(frames: Sequence[Frame]) -> tuple[Message, Payload]:
 
     Raises MalformedMessage; so may `unpack` later.
     """
-    envelope = _open(frames)
+    envelope = _open(frames, MAX_HEADER_BYTES)
     return envelope.message, _payload(envelope, frames)
 
 
-def check_sizes(frames: Sequence[Frame]) -> None:
+def check_sizes(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> None:
     """Raise MalformedMessage if a message has too few or too many frames, or too many bytes."""
     if not 1 <= len(frames) <= MAX_FRAMES:
         raise MalformedMessage(f"a message must have 1..{MAX_FRAMES} frames, got {len(frames)}")
-    if len(frames[0]) > MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a header must have at most {MAX_HEADER_BYTES} bytes, got {len(frames[0])}")
+    if len(frames[0]) > max_header_bytes:
+        raise MalformedMessage(f"a header must have at most {max_header_bytes} bytes, got {len(frames[0])}")
     total = num_bytes(frames[1:])
     if total > MAX_TENSOR_BYTES:
         raise MalformedMessage(f"a message must have at most {MAX_TENSOR_BYTES} bytes of tensors, got {total}")
@@ -110,9 +112,9 @@ def sealed_bytes(message: Message, payload: Payload) -> int:
     return num_bytes(seal(message, payload))
 
 
-def _open(frames: Sequence[Frame]) -> _EncodedEnvelope:
+def _open(frames: Sequence[Frame], max_header_bytes: int) -> _EncodedEnvelope:
     """Decode the header of a message, and check it against the frames. Raises MalformedMessage, which may be OtherVersion."""
-    check_sizes(frames)
+    check_sizes(frames, max_header_bytes)
     header = bytes(frames[0])
     if header[: len(MAGIC)] != MAGIC:
         check_version(header)

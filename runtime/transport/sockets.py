@@ -235,7 +235,7 @@ class Router:
     ) -> None:
         address = split_address(address)[0]
         self._keyring = keyring
-        self._gatekeeper = None
+        self.gatekeeper = None
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
         self._last_part: zmq.Frame | None = None
@@ -248,7 +248,7 @@ class Router:
             self._socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes + CURVE_BYTES)
             self._socket.setsockopt(zmq.IPV6, ":" in host_of(address))
             if keyring is not None:
-                self._gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))
+                self.gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))
             monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
             _attach(self._socket, "bind", address)
             undo.pop_all()
@@ -325,8 +325,8 @@ class Router:
             self._socket.disable_monitor()
             self._watcher.join()
             self._socket.close(linger=LINGER_MS)
-        if self._gatekeeper is not None:
-            self._gatekeeper.close()
+        if self.gatekeeper is not None:
+            self.gatekeeper.close()
 
 
 class Dealer:
@@ -364,7 +364,7 @@ class Dealer:
         self._progress = ConnectionProgress()
         self._unacknowledged_s = 0.0
         """The limit that was set for the present connection."""
-        self._is_open = False
+        self.is_open = False
         self._counted_bytes = 0.0
         """Of the present connection."""
         self.num_refusals = 0
@@ -374,6 +374,11 @@ class Dealer:
     def endpoints(self) -> list[Endpoint]:
         """The socket, and its monitor if it has one."""
         return [self] if self.monitor is None else [self, self.monitor]
+
+    @property
+    def can_send(self) -> bool:
+        """Whether a handshake has succeeded, and the queue has room."""
+        return bool(self._socket.poll(0, zmq.POLLOUT))
 
     def recv(self) -> list[Frame] | None:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
@@ -406,8 +411,8 @@ class Dealer:
         if change in ("opened", "closed"):
             self._progress = ConnectionProgress()
             self._unacknowledged_s = 0.0
-            self.num_refusals = 0 if change == "opened" or self._is_open else self.num_refusals + 1
-            self._is_open = change == "opened"
+            self.num_refusals = 0 if change == "opened" or self.is_open else self.num_refusals + 1
+            self.is_open = change == "opened"
         return change
 
     def look(self, silence_s: float, at_s: float) -> bool:

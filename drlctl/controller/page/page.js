@@ -56,23 +56,16 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, faults: own, drifts, goals, losses, rollout, recent }) {
-  const unloaded = rollout.nodes.filter(({ tier, release }) => tier !== "device" && release.error);
-  const faults = [...own.map((text) => `${text}.`), ...unloaded.map(({ name, release }) => `${name} cannot load a release: ${release.error}.`)];
-  faults.push(...rollout.nodes.filter(({ release }) => release.fallback).map(({ name, release }) => `${name} has fallen back: ${release.fallback}.`));
+function drawState({ devices, problems, goals, rollout }) {
+  const warnings = { goal: "Goal in danger", drift: "Drift" };
+  const level = (kind) => (warnings[kind] ? "warn" : "bad");
   const notices = [
-    faults.length && notice("bad", "Fault.", faults.slice(0, 4).join(" ")),
-    losses.length && notice("warn", "Lost edge.", losses.map(sentence).join(" ")),
-    drifts.length && notice("warn", "Drift.", `${drifts.map(sentence).join(" ")} The queue price decides in place of a learned policy.`),
+    ...problems.map(({ kind, text }) => notice(level(kind), sentence(kind), `${text}.`)),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
-    ...goals.map(([state, text]) => notice({ met: "", "at risk": "warn" }[state] ?? "bad", sentence(state), sentence(text))),
+    ...goals.map((text) => notice("", "Met.", sentence(text))),
   ];
-  if (faults.length) showState("bad", "Fault", notices);
+  if (problems.length) showState(level(problems[0].kind), warnings[problems[0].kind] ?? "Fault", notices);
   else if (!devices.length) showState("warn", "No device", notices);
-  else if (losses.length) showState("warn", "Lost edge", notices);
-  else if (goals.some(([state]) => state !== "met")) showState("warn", "Goal in danger", notices);
-  else if (drifts.length) showState("warn", "Drift", notices);
-  else if (recent && recent.num_missed > 0.05 * recent.num_requests) showState("warn", "Missing deadlines", notices);
   else showState("", "Healthy", notices);
 }
 
@@ -120,7 +113,7 @@ function link(device, name, index) {
     html("div", "", seen && small(`${percent(load)} used, ${rate(device.sent_bytes_per_s[index])}`), label));
 }
 
-function drawTopology({ devices, num_devices, num_faulty, num_drifting }) {
+function drawTopology({ devices, num_devices, num_faulty }) {
   const select = find("#device");
   const device = devices.find(({ name }) => name === select.value) ?? devices[0];
   if (String([...select.options].map(({ value }) => value)) !== String(devices.map(({ name }) => name))) {
@@ -128,7 +121,7 @@ function drawTopology({ devices, num_devices, num_faulty, num_drifting }) {
   }
   select.hidden = devices.length < 2;
   const listed = num_devices > devices.length ? ` The list has ${devices.length}, first those in most trouble.` : "";
-  fill("#totals", num_devices > 1 && `${num_devices} devices: ${num_faulty} with a fault, ${num_drifting} with drift.${listed}`);
+  fill("#totals", num_devices > 1 && `${num_devices} devices: ${num_faulty} with a problem.${listed}`);
   fill("#emulated", device?.emulated && "Speeds or links are emulated");
   if (!device) return fill("#topology", html("p", "soft", "No device reports. Let one join the site, or start one with this controller's address as --controller."));
   const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);

@@ -13,18 +13,16 @@ from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import routes_of
 from drlctl.controller.supervisor import Supervisor
 from drlctl.envs.cost.model import CostModel
-from drlctl.monitoring.route_map import losses
+from drlctl.monitoring.health import shorten_problems
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import IDLE_PERIOD_S, TIERS, Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
+from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
+from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.runtime.placement import placement
 
 SHOWN_REQUESTS = 10
 SHOWN_DECISIONS = 6
 SHOWN_DEVICES = 20
-SHOWN_SENTENCES = 4
-LATE_S = 3.0
-"""A report that is overdue by this time is a fault."""
 
 
 class DecisionText(msgspec.Struct, frozen=True):
@@ -71,19 +69,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     trained_for: dict[str, list[str]]
     """Model -> the machines and links of its policy's training."""
     rollout: RolloutView
-    faults: list[str]
-    """The first few, as `drifts`."""
-    drifts: list[str]
-    goals: list[tuple[str, str]]
-    """The worst state of each goal, and a sentence."""
+    problems: tuple[Problem, ...]
+    goals: list[str]
+    """A sentence for each goal that all devices meet."""
     devices: list[DeviceView]
     """Of many, those in most trouble."""
     num_devices: int
     num_faulty: int
-    num_drifting: int
     routes: RouteMap
-    losses: list[str]
-    """Sentences about edges that do not answer."""
     recent: Point | None
     recent_s: float
     decisions: list[tuple[DecisionText, int]]
@@ -109,26 +102,22 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         by_device.setdefault(request.device, []).append(request)
     decisions = Counter(request.ended.decision for request in recent).most_common(SHOWN_DECISIONS)
     devices = list(supervisor.devices.copy().values())
-    faults = {device.name: f"{device.name} {fault}" for device in devices if (fault := _fault(device))}
-    drifting = supervisor.drifting
-    drifts = [part.describe() + (f" (seen by {name})" if len(drift) > 1 else "") for name, parts in drifting.items() for part in parts]
+    problems = supervisor.find_problems(time.monotonic())
+    worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
-    shown = _worst(devices, [*list(faults)[: SHOWN_DEVICES // 2], *drifting, *faults, *(name for name, _ in misses.most_common())])
+    shown = _worst(devices, [*(problem.machine for problem in (*worst, *problems)), *(name for name, _ in misses.most_common())])
     routes = routes_of(supervisor, recent)
     return Snapshot(
         at_s=now_s,
         policies={model: policy.chooser or policy.digest[:12] for model, policy in policies.items()},
         trained_for={model: policy.bundle.manifest.provenance.hardware.describe() for model, policy in policies.items()},
         rollout=supervisor.view,
-        faults=[*supervisor.limits.sentences(time.monotonic()), *faults.values()][:SHOWN_SENTENCES],
-        goals=[(goal.worst.state, goal.describe()) for goal in supervisor.goals],
-        drifts=drifts[:SHOWN_SENTENCES],
+        problems=worst,
+        goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
         devices=[_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
         num_devices=len(devices),
-        num_faulty=len(faults),
-        num_drifting=len(drifting),
+        num_faulty=len({problem.machine for problem in problems} & drift.keys()),
         routes=routes,
-        losses=list(losses(routes).values())[:SHOWN_SENTENCES],
         recent=point_of(recent) if recent else None,
         recent_s=recent_s,
         decisions=[(_describe(decision, policies), number) for decision, number in decisions],
@@ -138,14 +127,6 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         missed=[row_of(request, policies) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
         events=history.events.entries()[::-1],
     )
-
-
-def _fault(device: ReportingDevice) -> str:
-    """The rest of a sentence that begins with the device's name; empty if it has no fault."""
-    report = device.report
-    if (silent_s := time.monotonic() - device.heard_at_s) > LATE_S + (IDLE_PERIOD_S if report.is_idle else 0.0):
-        return f"has not reported for {silent_s:.0f} s"
-    return device.trouble or (f"does not reach the {TIERS[max(1, len(report.nodes))]}" if len(report.links) >= len(report.nodes) else "")
 
 
 def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:

@@ -247,7 +247,6 @@ class Decider:
         present = self.policies.present
         view = PolicyView(
             digests={model: policy.digest for model, policy in present.items()},
-            error=self._node.releases.view.error,
             failure=max((policy.failure for policy in present.values()), default=""),
         )
         if not self._controller:
@@ -282,9 +281,7 @@ class Decider:
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 self._node.counters["decision_timeouts"] += 1
                 out.append(self._fall_back(request, "late_decision"))
-        if rest_s and self._reported != (
-            state := (len(self._node.telemetry(at_s)), self.view, self._node.releases.view, self._route_states(at_s))
-        ):
+        if rest_s and self._reported != (state := self._summarise_state(at_s)):
             self._reported = state
             self._state_at_s = -math.inf
             self.report_at(at_s)
@@ -296,8 +293,10 @@ class Decider:
         """Only a controller reads them."""
         return self._edges.reports(at_s) if self._edges is not None and self._controller else ()
 
-    def _route_states(self, at_s: float) -> list[tuple[str, str]]:
-        return [(route.edge, route.state) for route in self._routes(at_s)]
+    def _summarise_state(self, at_s: float) -> object:
+        node = self._node
+        routes = [(route.edge, route.state) for route in self._routes(at_s)]
+        return len(node.telemetry(at_s)), self.view, node.releases.view, routes, node.condition.membership, set(node.condition.faults)
 
     def _report(self, feedback: Feedback, at_s: float, rest_s: float) -> list[Send]:
         period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * rest_s)
@@ -317,6 +316,7 @@ class Decider:
             goals=self.view_goals(at_s),
             software=now.software,
             release=now.release,
+            condition=now.condition,
             routes=self._routes(at_s),
         )
         for policy in self.policies.held:

@@ -9,7 +9,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Protocol
@@ -17,10 +16,11 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
+from drlctl.runtime.artifacts.fetch import fetch_file, fetch_parts, fetch_small
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
+from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import stored_files
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.energy.model import ComputePower
@@ -31,10 +31,11 @@ from drlctl.runtime.inference.engine import Engine, random_inputs
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
-from drlctl.runtime.messages.releases import MAX_ERROR_CHARS
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
-from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded, Tick
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
@@ -46,14 +47,26 @@ START_PAUSE_S = 2.0
 NUM_CHILD_ATTEMPTS = 4
 """A node whose parent process waits for it gives up after so many, so that the parent can tell the reason."""
 
-Job = LoadRelease | KeepRelease
+Job = LoadRelease | KeepRelease | Tick
 
 
 class Configurator(Protocol):
-    """Makes a node's configuration from the description in a release."""
+    """Makes a node's configuration from the description in a release, and knows its membership."""
 
     number: int
     """Of the release from which the node has its configuration; 0 if it has the defaults."""
+
+    @property
+    def controller(self) -> str:
+        """The present address of the controller."""
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """The present addresses of the servers above, the preferred first."""
+
+    @property
+    def condition(self) -> Condition:
+        """The number of the membership, and the faults of the machine."""
 
     def fits(self, description: str) -> bool:
         """Whether the node has the configuration that this description gives it.  Raises DrlctlError if it could not start with that."""
@@ -103,7 +116,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
         place, key = split_address(config.controller)
-        self._kept_name = f"{config.name} release of {key or place}"  # a controller's key stays when its address changes
+        name = sha256((key or place).encode()).hexdigest()[:16]  # a controller's key stays when its address changes
+        self.record = ReleaseRecord(self._store.directory / f"{config.tier}-{name}.json")
+
+    @property
+    def _controller(self) -> str:
+        return (self._configurator or self._config).controller
 
     def submit(self, job: Job) -> None:
         """Queue a job."""
@@ -129,7 +147,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if not self._config.controller:
             return None
         configured = self._configurator.number if self._configurator is not None else 0
-        if (ref := self._kept()) is not None and configured in (0, ref.number):
+        if (ref := self.record.last) is not None and configured in (0, ref.number):
             if not (loaded := self._attempt(ref, None)).error:
                 self.has_resumed = True
                 self._keep(ref)
@@ -140,8 +158,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _wait_for_release(self) -> ReleaseLoaded:
         error = logged = ""
         num_attempts = 0
-        with Session(self._context, self._config.controller) as session:
-            while True:
+        while True:
+            with Session(self._context, self._controller) as session:
                 try:
                     ref = self._ask_for_release(session, error)
                 except DrlctlError as exc:
@@ -170,15 +188,18 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         raise PeerLost(f"{session.address} does not answer; does this node's key have the role peer there?")
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
+        if isinstance(job, Tick):
+            self.record.update(job.at_s)
+            return None
         if isinstance(job, KeepRelease):
             self._keep(job.ref)
             if job.restarts and self._configurator is not None:
-                if self._kept() != job.ref:
+                if not self.record.is_saved:
                     return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)
                 self._configurator.restart()
             return None
         try:
-            with StoppableSession(self._context, self._config.controller, self._cancelled) as session:
+            with StoppableSession(self._context, self._controller, self._cancelled) as session:
                 return self._attempt(job.ref, session)
         except DrlctlError as exc:
             return ReleaseLoaded(ref=job.ref, error=str(exc), at_s=0.0)
@@ -200,6 +221,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
 
     def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
+        self.record.check(ref)
         data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
         release = read_release(data)
         keys = self._config.signers_dir
@@ -214,6 +236,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         manifests = [self._manifest(model, session) for model in models]
         hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
         self._store.hold("loaded", hashes)
+        if session is not None:  # a power cut during a long download does not count against the release
+            for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
+                fetch_parts(session, file, self._store)
+        self.record.begin_probation(ref, time.perf_counter())
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
             self._measure_power(prepared[0][1])
@@ -261,21 +287,4 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _keep(self, ref: ReleaseRef) -> None:
         self._store.hold("kept", self._hashes.get(ref, ()))
-        data = msgspec.json.encode(ref)
-        digest = sha256(data).hexdigest()
-        self._store.hold("release", [digest])
-        try:
-            if self._store.read(digest) is None:
-                self._store.keep(digest, data)
-        except NotStored as exc:
-            log.warning("the release is not kept for the next start: %s", exc)
-        else:
-            self._store.set_name(self._kept_name, digest)
-
-    def _kept(self) -> ReleaseRef | None:
-        if (digest := self._store.named(self._kept_name)) and (data := self._store.read(digest)) is not None:
-            with suppress(msgspec.MsgspecError):  # another version of drlctl has written it
-                ref = msgspec.json.decode(data, type=ReleaseRef)
-                self._store.hold("release", [digest])
-                return ref
-        return None
+        self.record.keep(ref)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import time
 from collections import Counter
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -21,7 +20,7 @@ from drlctl.controller.summary import with_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import status_of
 from drlctl.operate.status_screen import print_status
-from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, PolicyView, ReleaseView
+from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, ReleaseView
 from drlctl.runtime.protocol.reports.feedback import ROLLOUT_PERIOD_S, ended_of
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
@@ -38,28 +37,26 @@ def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: flo
 
 
 @pytest.mark.slow
-def test_status_and_page_have_totals_and_the_devices_in_most_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.controller.page.snapshot.LATE_S", 3600.0)  # on a busy host, all would be silent
+def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
     supervisor, _ = supervised()
     now_s = time.monotonic()
     release = ReleaseView(present=supervisor.view.present)
     hear(supervisor, range(270), replace(BUSY, release=release), now_s)
-    hear(supervisor, range(270, 300), replace(BUSY, policy=PolicyView(error="the disk is full")), now_s)
+    hear(supervisor, range(270, 300), replace(BUSY, release=ReleaseView(error="the disk is full")), now_s)
     supervisor.read_node(Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s)
     for name, slowdown in (("slow", 10), ("slowest", 20)):
         world = device_of(supervisor, name.encode())
         world.name = name
         world.slowdowns = {"uplink": slowdown}
         world.run(6)
-    assert list(supervisor.drifting) == ["slowest", "slow"]
 
     screen = io.StringIO()
-    print_status(status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), now_s)}), screen)
+    print_status(status_of({"controller": with_devices(OWN, supervisor, now_s)}), screen)
     assert len(screen.getvalue().splitlines()) < 50
-    for text in ("follows 302 devices", "and 22 more with a fault", "seen by slowest", "14 behind"):
+    for text in ("follows 302 devices", "and 27 more of the kind `release`", "slowest sees drift", "14 behind"):
         assert text in " ".join(screen.getvalue().split())
     page = snapshot(supervisor)
-    assert (page.num_devices, len(page.devices), page.num_drifting) == (302, SHOWN_DEVICES, 2)
+    assert (page.num_devices, len(page.devices), page.num_faulty) == (302, SHOWN_DEVICES, 32)
     assert {"d270", "slowest"} <= {device.name for device in page.devices}
 
 
@@ -72,7 +69,7 @@ def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
     hear(supervisor, range(5), EMPTY, 0.0)
     assert caplog.text.count(NOT_FOLLOWED) == 1
     assert b'drlctl_unfollowed_total{limit="devices"} 3.0' in metrics.exposition()
-    (problem,) = status_of({"controller": with_devices(OWN, supervisor, Mock(machines=[]), 1.0)}).problems
+    (problem,) = status_of({"controller": with_devices(OWN, supervisor, 1.0)}).problems
     assert problem.startswith(NOT_FOLLOWED)
     assert not supervisor.limits.sentences(TOLD_S)
 

@@ -22,7 +22,7 @@ def test_a_candidate_that_fits_ends_the_drift() -> None:
     world.run(50)
     assert supervisor.loaded is candidate
     assert {each.decided_by for each in world.run(1)} == {"policy"}
-    assert not supervisor.drifting
+    assert not any(part.is_beyond_limit for parts in supervisor.drift.values() for part in parts)
 
 
 def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:

@@ -12,6 +12,7 @@ import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -22,6 +23,7 @@ from starlette.responses import Response, StreamingResponse
 from drlctl.monitoring import http_server
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.keys.keyring import make_keys
 
 TOKEN = "a-token"
 LIMIT_S = 30.0
@@ -43,9 +45,13 @@ class Healthy:
         return b"up 1\n"
 
 
+def from_file(certificate: Path | None) -> http_server.LoadCertificate | None:
+    return certificate and (lambda tls: tls.load_cert_chain(certificate))
+
+
 @contextlib.contextmanager
 def serving(token: str = "", certificate: Path | None = None) -> Iterator[HttpStatus]:
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), token, certificate)) as pages:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), token, from_file(certificate))) as pages:
         yield pages
 
 
@@ -71,13 +77,17 @@ def test_the_token_protects_what_the_pages_tell() -> None:
     assert codes == {"/livez": [200, 200, 200], "/metrics": [401, 401, 200], "/status": [401, 401, 200]}
 
 
-@pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", None])
-def test_keys_without_a_usable_token_open_no_page(tmp_path: Path, content: bytes | None) -> None:
-    """The file is empty, blank, damaged or missing."""
+@pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", b"ab", bytes(32), None])
+def test_a_lost_token_is_replaced_and_opens_no_page(tmp_path: Path, content: bytes | None) -> None:
+    make_keys(tmp_path)
+    (tmp_path / "http.token").unlink()
     if content is not None:
         (tmp_path / "http.token").write_bytes(content)
-    with pytest.raises(InvalidConfig, match=r"http\.token"):
-        PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())
+    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())) as pages:
+        for token, code in (("", b"401"), ("ab", b"401"), ((tmp_path / "http.token").read_text(), b"200")):
+            with connect(pages, tmp_path / "http.crt") as connection:
+                connection.sendall(make_request("/status", f"Authorization: Bearer {token}"))
+                assert connection.recv(100).split()[1] == code
 
 
 @pytest.mark.slow
@@ -137,17 +147,41 @@ def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.M
         assert silent[0].recv(1) == b"", "the oldest connection has ended"
 
 
-def test_other_hosts_need_a_certificate_and_keys(tmp_path: Path, certificate: Path) -> None:
-    """The errors name what is missing."""
+def test_other_hosts_need_keys() -> None:
+    with pytest.raises(InvalidConfig, match="a token and a certificate"):
+        PagesConfig(address="0.0.0.0:0")
 
-    def config(**options: object) -> PagesConfig:
-        return PagesConfig(address="0.0.0.0:0", **options)  # type: ignore[arg-type]
 
-    with pytest.raises(InvalidConfig, match="a token"):
-        config(certificate=certificate)
-    with pytest.raises(InvalidConfig, match="a certificate"):
-        config(keys=tmp_path)
-    config(keys=tmp_path, certificate=certificate)
+def shake_hands(pages: HttpStatus, trusted: str, name: str) -> None:
+    context = ssl.create_default_context(cadata=trusted)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    with connect(pages) as plain:
+        context.wrap_socket(plain, server_hostname=name).close()
+
+
+@pytest.mark.parametrize("can_write", [True, False])
+def test_a_client_keeps_its_trust_when_the_address_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_write: bool) -> None:
+    make_keys(tmp_path)
+    monkeypatch.setattr(http_server, "RENEW_S", 1e-6)
+    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path, hosts=("hub",)).serve(Healthy())) as pages:
+        trusted = (tmp_path / "http.crt").read_text()
+        assert "PRIVATE" not in trusted
+        first = (tmp_path / "http.pem").read_text()
+        with pytest.raises(ssl.SSLCertVerificationError):
+            shake_hands(pages, trusted, "10.9.8.7")
+        assert (tmp_path / "http.pem").read_text() == first, "a browser's exception is for this certificate"
+        monkeypatch.setattr("drlctl.monitoring.certificate.hosts_for_others", lambda: ["10.9.8.7"])
+        if not can_write:
+            monkeypatch.setattr("drlctl.monitoring.certificate.write_atomically", Mock(side_effect=OSError))
+        for name in ("10.9.8.7", "hub"):
+            shake_hands(pages, trusted, name)
+
+
+def test_the_owners_certificate_is_used_as_it_is(certificate: Path) -> None:
+    make_keys(certificate.parent)
+    trusted = certificate.read_text()
+    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=certificate.parent).serve(Healthy())) as pages:
+        shake_hands(pages, trusted, "localhost")
 
 
 def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,7 +218,7 @@ def read_all(connection: socket.socket) -> bytes:
 @pytest.mark.parametrize(("num_sent", "num_answered"), [(16, 16), (300, 0)])
 def test_only_few_requests_may_wait_on_a_connection(certificate: Path, has_tls: bool, num_sent: int, num_answered: int) -> None:
     used = certificate if has_tls else None
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, used)) as pages, connect(pages, used) as connection:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, from_file(used))) as pages, connect(pages, used) as connection:
         connection.sendall((num_sent - 1) * make_request("/status") + make_request("/status", "Connection: close"))
         assert read_all(connection).count(b"HTTP/1.1 401") == num_answered
 
@@ -202,7 +236,7 @@ def test_unread_responses_share_one_budget(certificate: Path, monkeypatch: pytes
     used = certificate if has_tls else None
     body = bytes(20_000_000)
     with (
-        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", used, {"/large": lambda _: Response(body)})) as pages,
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", from_file(used), {"/large": lambda _: Response(body)})) as pages,
         connect(pages, used) as deaf,
         connect(pages, used) as honest,
     ):

@@ -31,7 +31,7 @@ def test_status_shows_the_shares_of_a_window_and_a_lost_edge() -> None:
     assert not before.problems
     cameras = {name: device(name, replace(RACK, num_sent=33), replace(PI, num_sent=11)) for name in ("camera", "camera-1")}
     now = status_of({**cameras, "phone": device("phone", replace(RACK, num_sent=40), replace(PI, state=SILENT))})
-    assert now.problems == ("the edge pi does not answer 1 device",)
+    assert now.problems == ("phone does not reach the server pi; check that it runs, and the network",)
     print_status(recent(now, before), screen := io.StringIO())
     assert "2 x camera -> pi 25%, rack 75%\nphone -> rack 100%; LOST: pi\n" in screen.getvalue()
 

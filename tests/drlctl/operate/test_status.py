@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from drlctl.operate.status import Questions, Silent, SystemStatus, recent, status_of
 from drlctl.operate.status_screen import print_status
-from drlctl.runtime.messages import ControllerReport, Decision, EdgeView, StatusReport
+from drlctl.runtime.messages import ControllerReport, Decision, StatusReport
+from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.transport.sockets import Context
 from tests.drlctl.processes import DaemonProcess
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
 
 CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})
 
@@ -54,7 +55,10 @@ def test_it_says_first_what_is_down() -> None:
     edge = make_node()
     edge.node.peers.up.lost("test")  # type: ignore[union-attr]
     status = status_of({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not answer")})
-    assert status.problems == ("cloud is DOWN: tcp://127.0.0.1:7 does not answer", "edge does not reach the cloud")
+    assert [text.partition(";")[0] for text in status.problems] == [
+        "cloud is DOWN: tcp://127.0.0.1:7 does not answer",
+        "edge does not reach the cloud",
+    ]
     assert screen(status).startswith("cloud is DOWN")
 
 
@@ -89,15 +93,11 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
     report = status.processes["controller"]
     assert isinstance(report, ControllerReport)
     assert report.pid == running.process.pid
-    assert status.problems == ("edge is DOWN: tcp://127.0.0.1:9 does not answer",)
+    assert status.problems == ("edge is DOWN: tcp://127.0.0.1:9 does not answer; start it, or see its log",)
 
 
 def test_other_versions_of_a_model_are_problems() -> None:
     """Of a further edge."""
-    other = {"tiny": "old"}
-    device = replace(make_device().status(0, 0.7), edges=(EdgeView(address="tcp://far:1", name="far", state="refused", versions=other),))
-    problems = status_of({"device": device, "controller": CONTROLLER}).problems
-    own = tiny_manifest().version
-    assert [problem.partition(";")[0] for problem in problems] == [
-        f"device does not use the edge 'far': it has version old of tiny, expected {own}",
-    ]
+    device = replace(make_device().status(0, 0.7), routes=(RouteReport(edge="far", state="has another version of tiny"),))
+    (problem,) = status_of({"device": device, "controller": CONTROLLER}).problems
+    assert problem.startswith("device does not use far, which has another version of tiny;")

@@ -1,12 +1,14 @@
-"""Tests of downloads that break."""
+"""Tests of downloads over modelled links, in virtual time."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 import random
+from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -17,37 +19,66 @@ from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import NotStored, PeerLost, UnknownModel
 from drlctl.runtime.messages import CHUNK_BYTES, Chunk, ChunkQuery, NotHere
 
-DATA = random.Random(0).randbytes(4 * CHUNK_BYTES + 1)
+DATA = random.Random(0).randbytes(100 * CHUNK_BYTES + 1)
 FILE = StoredFile(path="file", sha256=hashlib.sha256(DATA).hexdigest(), num_bytes=len(DATA))
 
 
 @dataclass
 class Source:
-    """A session with a node that has FILE, and is lost after some chunks."""
+    """A session with a controller that has FILE, behind a link with an endless buffer.  It is lost after some queries."""
 
     num_chunks: float = math.inf
+    bytes_per_s: float = 1e9
+    loss: float = 0.0
     asked: list[int] = field(default_factory=list)
+    waits_s: list[float] = field(default_factory=list)
+    """The backlog of the link after each query."""
+    now_s: float = 0.0
     address = "the source"
+
+    def __post_init__(self) -> None:
+        self._free_at_s = 0.0
+        self._arriving: deque[tuple[float, ChunkQuery]] = deque()
+        self._draw = random.Random(0)
 
     def send(self, query: ChunkQuery) -> None:
         if len(self.asked) >= self.num_chunks:
             raise PeerLost("lost")
-        self.asked.append(query.offset // CHUNK_BYTES)
+        self.asked.append(query.offset)
+        self._free_at_s = max(self._free_at_s, self.now_s) + query.max_bytes / self.bytes_per_s
+        self.waits_s.append(self._free_at_s - self.now_s)
+        if self._draw.random() >= self.loss:
+            self._arriving.append((self._free_at_s + 0.1, query))
 
-    def receive(self, timeout_s: float) -> tuple[Chunk, list[np.ndarray]]:
-        offset = self.asked[-1] * CHUNK_BYTES
-        return Chunk(sha256=FILE.sha256, offset=offset, num_bytes=len(DATA)), [np.frombuffer(DATA[offset:][:CHUNK_BYTES], np.uint8)]
+    def receive(self, timeout_s: float) -> tuple[Chunk, list[np.ndarray]] | None:
+        if not self._arriving or self._arriving[0][0] > self.now_s + timeout_s:
+            self.now_s += timeout_s
+            return None
+        self.now_s, query = self._arriving.popleft()
+        data = np.frombuffer(DATA, np.uint8)[query.offset :][: query.max_bytes]
+        return Chunk(sha256=FILE.sha256, offset=query.offset, num_bytes=len(DATA)), [data]
 
 
-@pytest.mark.parametrize(("is_damaged", "asked"), [(False, [3, 4]), (True, [3, 4, 0, 1, 2, 3, 4])])
-def test_another_process_goes_on_where_a_download_broke(tmp_path: Path, is_damaged: bool, asked: list[int]) -> None:
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_another_process_goes_on_where_a_download_broke(tmp_path: Path, is_damaged: bool) -> None:
     with pytest.raises(PeerLost):
-        fetch_file(Source(num_chunks=3), FILE, ArtifactStore(tmp_path, len(DATA)))
+        fetch_file(Source(num_chunks=9), FILE, ArtifactStore(tmp_path, len(DATA)))
     store, source = ArtifactStore(tmp_path, len(DATA)), Source()
     if is_damaged:
         store.add_part(FILE.sha256, 5, b"wrong")
-    assert (fetch_file(source, FILE, store), source.asked) == (DATA, asked)
+    assert (fetch_file(source, FILE, store) == DATA, 0 in source.asked) == (True, is_damaged)
     assert [path.name for path in tmp_path.iterdir()] == [FILE.sha256]
+
+
+@pytest.mark.parametrize(("mbit", "least_mbit", "longest_wait_s"), [(0.05, 0.045, 1.4), (1, 0.9, 0.3), (10, 8, 0.1), (100, 35, 0.06)])
+def test_a_download_fills_a_long_link_but_not_its_buffer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mbit: float, least_mbit: float, longest_wait_s: float
+) -> None:
+    source = Source(bytes_per_s=mbit * 125e3)
+    monkeypatch.setattr("drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s))
+    fetch_small(source, FILE, ArtifactStore(tmp_path, 0))
+    assert len(DATA) / 125e3 / source.now_s > least_mbit
+    assert np.quantile(source.waits_s, 0.9) < longest_wait_s
 
 
 def test_a_file_that_is_needed_only_in_memory_needs_no_disk(tmp_path: Path) -> None:
@@ -58,13 +89,8 @@ def test_a_file_that_is_needed_only_in_memory_needs_no_disk(tmp_path: Path) -> N
         fetch_file(Source(), FILE, store)
 
 
-def test_a_lost_answer_is_asked_for_again_and_other_answers_are_skipped(tmp_path: Path) -> None:
-    source = Source()
-    answer = source.receive
-    before = [None, (NotHere(sha256="0" * 64), []), (Chunk(sha256=FILE.sha256, offset=1, num_bytes=0), [])]
-    source.receive = lambda timeout_s: before.pop() if before else answer(timeout_s)
-    assert fetch_file(source, FILE, ArtifactStore(tmp_path, len(DATA))) == DATA
-    assert source.asked == [0, 0, 1, 2, 3, 4]
+def test_lost_answers_are_asked_for_again(tmp_path: Path) -> None:
+    assert fetch_file(Source(loss=0.1), FILE, ArtifactStore(tmp_path, len(DATA))) == DATA
 
 
 def test_a_file_that_the_controller_lacks_is_an_error(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def make_store(directory: Path, max_bytes: int = 100) -> ArtifactStore:
 
 def has(store: ArtifactStore, name: str) -> bool:
     """Whether the file exists. Unlike reading, this does not count as a use."""
-    return (store._directory / name).exists()
+    return (store.directory / name).exists()
 
 
 def test_what_is_kept_is_read_back_by_another_process(tmp_path: Path) -> None:

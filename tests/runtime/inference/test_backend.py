@@ -14,15 +14,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from drlctl.monitoring.certificate import load_certificate
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference import backend
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import BackendConfig
+from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.site.certificate import ensure_certificate
 from tests.runtime.models.onnx_files import arrays, write
 
 pytestmark = pytest.mark.slow
@@ -229,7 +230,8 @@ def test_concurrency_rises_while_the_throughput_does(
 
 def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tmp_path: Path) -> None:
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    tls.load_cert_chain(ensure_certificate(tmp_path, []))
+    make_keys(tmp_path)
+    load_certificate(tmp_path, [], tls)
     token = tmp_path / "token"
     token.write_text("old\n")
     with serve(tls) as server:

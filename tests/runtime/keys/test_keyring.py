@@ -60,5 +60,5 @@ def test_a_key_is_never_replaced_and_a_missing_one_is_named(folder: Path, tmp_pa
     before = Keyring(folder).own.public
     make_keys(folder)
     assert Keyring(folder).own.public == before
-    with pytest.raises(InvalidConfig, match="drlctl token new client"):
+    with pytest.raises(InvalidConfig, match="drlctl token new"):
         Keyring(tmp_path)

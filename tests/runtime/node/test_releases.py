@@ -174,10 +174,10 @@ def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_
             device.handle(ReleaseLoaded(ref=SECOND, error="no space", at_s=at_s))
     assert tried_at_s == [3, 7, 15, 31, 63, 123, 183]
     policy = device.status(0, 200.0).policy
-    assert (policy.digests["tiny"], policy.trouble) == ("a" * 64, "cannot use its controller's release: no space")
+    assert (policy.digests["tiny"], device.node.releases.view.error) == ("a" * 64, "no space")
     assert of_kind(LoadRelease, second(device, 300.0))
     device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 300.0))
-    assert device.status(0, 300.0).policy.trouble == ""
+    assert device.status(0, 300.0).release.error == ""
 
 
 def test_a_download_that_nobody_wants_any_more_makes_way() -> None:

@@ -132,4 +132,4 @@ def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
     device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
     assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])
     assert (second.seen.model, second.seen.num_in_flight, device.node.counters["fallbacks"]) == ("other", 1, 0)
-    assert device.status(0, 1.0).policy.trouble == "decides with its fallback, because it is broken"
+    assert device.status(0, 1.0).policy.failure == "it is broken"

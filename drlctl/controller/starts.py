@@ -1,0 +1,52 @@
+"""The processes that have reported with each key.  They show a node that keeps ending, and two machines with one key."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from drlctl.monitoring.health import blame
+from drlctl.runtime.messages import IDLE_PERIOD_S, NodeReport
+from drlctl.runtime.messages.health import Problem
+
+RESTARTS_S, MAX_RESTARTS = 900.0, 3
+"""So many restarts within this time are a problem.  One for the settings of a release does not count."""
+OVERLAP_S = 5.0
+"""The last report of an ended process may arrive so much later than the first of the next."""
+MAX_KEPT = 8
+
+
+@dataclass(slots=True)
+class Starts:
+    """The processes of one key."""
+
+    _instances: list[str] = field(default_factory=list)
+    _restarted_at_s: list[float] = field(default_factory=list)
+    _release: int = 0
+    _started_at_s: float = 0.0
+    _doubled_at_s: float = -math.inf
+
+    def hear(self, report: NodeReport, at_s: float) -> None:
+        """Take in a report."""
+        instance = report.condition.instance
+        if not instance:  # it is still starting
+            return
+        if instance not in self._instances:
+            if report.release.present == self._release:
+                self._restarted_at_s = [*self._restarted_at_s[-MAX_KEPT:], at_s]
+            self._instances = [*self._instances[-MAX_KEPT:], instance]
+            self._started_at_s = at_s
+        elif instance != self._instances[-1] and at_s - self._started_at_s > OVERLAP_S:
+            self._doubled_at_s = at_s
+            self._instances.sort(key=instance.__eq__)  # from now on, a report of the other one is the evidence
+        self._release = report.release.present
+
+    def find_problems(self, name: str, at_s: float) -> Iterator[Problem]:
+        """Those of the machine with this name."""
+        if at_s - self._doubled_at_s < 2 * IDLE_PERIOD_S:
+            yield blame("key", name, f"runs on two machines with one key; run `drlctl remove {name}`, and give each a new token")
+        if (number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)) >= MAX_RESTARTS:
+            yield blame(
+                "restarts", name, f"has started again {number} times in {RESTARTS_S / 60:g} minutes; check its log, memory and power"
+            )

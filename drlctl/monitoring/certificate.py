@@ -1,0 +1,101 @@
+"""The certificates for the pages of a machine, so that they have HTTPS without any setup.
+
+    http.crt    the machine's own authority, which clients trust.  It follows from the machine's key, so their copies stay valid.
+    http.pem    the server's certificate and key.  It is renewed when it is damaged, or lacks an address of the machine.
+
+A board may not know the date, so both are valid at all times.  Source: RFC 5280, section 4.1.2.5.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import os
+import socket
+import ssl
+import sys
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from drlctl.runtime.files import write_atomically
+from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.transport.ip_version import hosts_for_others
+
+VALIDITY = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+SERVER_NAME = x509.Name.from_rfc4514_string("CN=drlctl")
+
+
+def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> None:
+    """Give a server the certificate of this keyring, for these names and all addresses of this host.
+
+    An `http.pem` that drlctl has not made is used as it is.  Raises OSError if that is invalid, and InvalidConfig.
+    """
+    path = keys / "http.pem"
+    all_hosts = {*hosts, socket.gethostname(), *hosts_for_others(), "localhost", "127.0.0.1"}
+    names = {_subject(host) for host in all_hosts if host and host.isascii()}
+    secret = hashlib.sha256(b"drlctl certificates\n" + Keyring(keys).own.curve_secret).digest()
+    signer = ec.derive_private_key(int.from_bytes(secret[:31]), ec.SECP256R1())
+    if _may_stay(path, signer, names):
+        tls.load_cert_chain(path)
+        return
+    authority, server = _make_certificates(signer, names)
+    try:
+        write_atomically(keys / "http.crt", authority)
+        write_atomically(path, server)
+    except OSError:  # Python reads a certificate only from a file
+        if sys.platform != "linux":
+            raise
+        with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
+            file.write(server)
+            tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    else:
+        tls.load_cert_chain(path)
+
+
+def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> bool:
+    try:
+        server = x509.load_pem_x509_certificate(path.read_bytes())
+        if server.subject != SERVER_NAME:
+            return True
+        serialization.load_pem_private_key(path.read_bytes(), None)
+        authority = x509.load_pem_x509_certificate(path.with_suffix(".crt").read_bytes())
+        server.verify_directly_issued_by(authority)
+        known = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (OSError, ValueError, InvalidSignature, x509.ExtensionNotFound):
+        return False
+    return authority.public_key() == signer.public_key() and names.issubset(known)
+
+
+def _make_certificates(signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> tuple[bytes, bytes]:
+    """The contents of http.crt and http.pem, with the extensions that strict clients demand."""
+    identifier = x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
+    issuer = x509.Name.from_rfc4514_string(f"CN=drlctl {identifier.digest.hex()[:12]}")
+    only_signs_certificates = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
+    authority = (
+        x509.CertificateBuilder(issuer, issuer, signer.public_key(), x509.random_serial_number(), *VALIDITY)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(only_signs_certificates, critical=True)
+        .add_extension(identifier, critical=False)
+    )
+    key = ec.generate_private_key(ec.SECP256R1())
+    server = (
+        x509.CertificateBuilder(issuer, SERVER_NAME, key.public_key(), x509.random_serial_number(), *VALIDITY)
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
+    )
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return authority.sign(signer, hashes.SHA256()).public_bytes(pem), server.sign(signer, hashes.SHA256()).public_bytes(pem) + secret
+
+
+def _subject(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)

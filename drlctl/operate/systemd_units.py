@@ -1,0 +1,115 @@
+"""The systemd units of a machine.  They start at boot, as the present user, and in a sandbox that follows from the machine's options."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import shlex
+import site
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from importlib import resources
+from pathlib import Path
+
+import onnxruntime
+
+from drlctl.operate.services import Unit
+from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.files import user_id
+from drlctl.runtime.training.access import allowed_names
+from drlctl.site.first_boot import read_first_boot
+from drlctl.site.machine import NodeOptions, read_machine
+
+UNIT_DIR = Path("/etc/systemd/system")
+HIDDEN_FOLDERS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
+"""The sandbox replaces these by empty ones."""
+SEARCH_PATHS = ("PYTHONPATH", "LD_LIBRARY_PATH")
+VARIABLES = (*SEARCH_PATHS, "DRLCTL_ALLOW", "DRLCTL_LOG", "CUDA_VISIBLE_DEVICES")
+"""A unit gets these from the command that installs it."""
+
+
+def unit_text(unit: Unit, user: str) -> str:
+    """The unit's file.  Of the home folders, it sees its own folder, Python, and what the machine's options name."""
+    options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
+    variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
+    variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
+    own = [
+        f"User={user}",
+        f"ExecStart={_words(unit.command).replace('$', '$$')}",
+        *(f"Environment={_words([f'{name}={value}'])}" for name, value in variables.items()),
+        f"BindPaths={_words([unit.folder])}",
+        f"ReadWritePaths={_words([unit.folder])}",
+        *(f"BindReadOnlyPaths=-{_words([path])}" for path in _list_readable(options) if not path.is_relative_to(unit.folder)),
+        *(f"InaccessiblePaths={_words([f'-{path}'])}" for path in unit.hidden),
+    ]
+    if unit.name == "controller":  # a node cannot have this: torch and OpenVINO generate code while they run
+        own.append("MemoryDenyWriteExecute=yes")
+    if unit.name == "controller" or not _may_use_accelerator(options):
+        own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
+    template = resources.files(__package__).joinpath("unit.service").read_text(encoding="utf-8")
+    return template.format(name=unit.name, own="\n".join(own))
+
+
+def _list_readable(options: NodeOptions) -> list[Path]:
+    names = [
+        sys.prefix,
+        sys.base_prefix,
+        site.getusersitepackages(),
+        str(Path(__file__).parents[2]),
+        options.code_dir or "",
+        *allowed_names(),
+    ]
+    names += [folder for name in SEARCH_PATHS for folder in os.environ.get(name, "").split(os.pathsep)]
+    names += [*(options.data or {}).values(), *(policy.partition(":")[0] for policy in options.allowed_policies or ())]
+    if options.backend is not None:
+        names += [options.backend.token_file, options.backend.ca_file]
+    paths = {path for name in names if os.path.isabs(name) for path in (Path(name), Path(name).resolve())}
+    return sorted(path for path in paths if any(map(path.is_relative_to, HIDDEN_FOLDERS)))
+
+
+def _may_use_accelerator(options: NodeOptions) -> bool:
+    train_on = options.train_on or ("cuda" if options.data else "cpu")
+    if not train_on.startswith("cpu"):
+        return True
+    if options.providers:
+        return options.providers != ("cpu",)
+    return not {"CPUExecutionProvider", "AzureExecutionProvider"}.issuperset(onnxruntime.get_available_providers())
+
+
+def install(units: Sequence[Unit], *, starts: bool = True) -> None:
+    """Install the units, enable them, and if it `starts` them, wait until they run.  It asks sudo for the right.  Raises SystemFailure."""
+    for unit in units:
+        _as_root("install", "--mode=644", "/dev/stdin", str(UNIT_DIR / unit.file_name), text=unit_text(unit, getpass.getuser()))
+        _as_root("systemctl", "enable", "--quiet", unit.file_name)
+    if starts:
+        _as_root("systemctl", "daemon-reload")
+        for unit in units:
+            _restart(unit.file_name)
+
+
+def _restart(name: str) -> None:
+    """If the unit does not start, show its log, which has the reason."""
+    began_s = time.time()
+    try:
+        _as_root("systemctl", "restart", "--quiet", name)
+    except SystemFailure as exc:
+        _as_root("journalctl", "--no-pager", "--output=cat", "--lines=20", f"--since=@{began_s:.3f}", f"--unit={name}")
+        raise SystemFailure(
+            f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo systemctl disable --now {name}`"
+        ) from exc
+
+
+def _as_root(*command: str, text: str = "") -> None:
+    command = command if user_id() == 0 else ("sudo", *command)
+    try:
+        subprocess.run(command, input=text, text=True, check=True)
+    except (OSError, subprocess.CalledProcessError) as exc:
+        raise SystemFailure(f"`{shlex.join(command)}` has failed") from exc
+
+
+def _words(words: Sequence[object]) -> str:
+    """Quoted for a unit's file.  Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers"."""
+    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"})
+    return " ".join(f'"{str(word).translate(escapes)}"' for word in words)

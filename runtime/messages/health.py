@@ -1,0 +1,53 @@
+"""The problems of a site, and the condition that each node reports. drlctl/monitoring/health.py has the rules."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, get_args
+
+import msgspec
+
+from drlctl.runtime.messages.common import Count
+
+MAX_ERROR_CHARS = 500
+Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
+UNREACHED = "does not reach the {}; check that it runs, and the network"
+
+ProblemKind = Literal[
+    "down",
+    "upgrade",
+    "backup",
+    "key",
+    "requests",
+    "restarts",
+    "release",
+    "membership",
+    "disk",
+    "link",
+    "provider",
+    "fallback",
+    "limit",
+    "goal",
+    "drift",
+]
+PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+"""The worst first."""
+
+
+class Problem(msgspec.Struct, frozen=True):
+    """Something that the owner should know or mend."""
+
+    kind: ProblemKind
+    machine: str
+    text: str
+    """A sentence with the machine, the fault and the remedy."""
+
+
+class Condition(msgspec.Struct, frozen=True, array_like=True):
+    """What only a node itself knows about its health."""
+
+    instance: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    """Random for each process."""
+    membership: Count = 0
+    """The number of the membership that it has applied; 0 outside a site."""
+    faults: dict[ProblemKind, Error] = {}
+    """Each is the rest of a sentence that begins with the node's name."""

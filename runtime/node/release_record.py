@@ -1,0 +1,105 @@
+"""A node's record on its disk: the release with which it starts, and the releases that have killed it.
+
+A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release,
+and takes that back when it has lived with the release for a while, or stops in order.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from pathlib import Path
+
+import msgspec
+
+from drlctl.runtime.errors import InvalidRelease
+from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
+from drlctl.runtime.messages import ReleaseRef
+from drlctl.runtime.messages.releases import KILLS
+
+log = logging.getLogger(__name__)
+
+MAX_DEATHS = 2
+"""One may be a power cut."""
+PROBATION_S = 60.0
+
+
+class _Content(msgspec.Struct):
+    used: list[ReleaseRef] = []
+    """The last release, and the one before it."""
+    deaths: dict[str, int] = {}
+    """By the hash of each release that has not passed its probation."""
+
+
+class ReleaseRecord:
+    """The record in one file. A node works without it, so no fault of the disk raises an error."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._content = _Content()
+        self._watched = ""
+        self._passes_at_s = math.inf
+        self.is_saved = True
+        try:
+            self._content = read_with_spare(path, _Content, "a record of releases", InvalidRelease, "") or self._content
+        except InvalidRelease as exc:
+            log.warning("the node asks its controller for the release: %s", exc)
+
+    @property
+    def last(self) -> ReleaseRef | None:
+        """The release with which the node starts."""
+        return next((ref for ref in self._content.used if not self._kills(ref)), None)
+
+    def check(self, ref: ReleaseRef) -> None:
+        """Raise InvalidRelease if the release has killed the node too often."""
+        if self._kills(ref):
+            raise InvalidRelease(KILLS.format(ref.number))
+
+    def begin_probation(self, ref: ReleaseRef, at_s: float) -> None:
+        """The node is about to load a release. Its first one has no probation, because it could not serve without that."""
+        deaths = self._content.deaths
+        if self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):
+            self._end_probation()
+            deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
+            self._watched = ref.sha256
+            self._passes_at_s = at_s + PROBATION_S
+            self._save()
+
+    def is_due(self, at_s: float) -> bool:
+        """Whether `update` has something to write."""
+        return at_s >= self._passes_at_s or not self.is_saved
+
+    def update(self, at_s: float) -> None:
+        """End a probation that the node has survived, and write what the disk has refused before."""
+        if at_s >= self._passes_at_s:
+            self._end_probation()
+        self._save()
+
+    def _end_probation(self) -> None:
+        self._content.deaths.pop(self._watched, None)
+        self._watched = ""
+        self._passes_at_s = math.inf
+
+    def keep(self, ref: ReleaseRef) -> None:
+        """The node uses this release."""
+        self._content.used = list(dict.fromkeys([ref, self.last or ref, *self._content.used]))[:2]
+        self._save()
+
+    def stop(self) -> None:
+        """The node ends in order. A probation goes on at its next start, which may have new settings."""
+        if self._watched:
+            self._content.deaths[self._watched] -= 1
+            self._save()
+
+    def _save(self) -> None:
+        try:
+            write_with_spare(self._path, encode_json(self._content))
+        except OSError as exc:
+            if self.is_saved:
+                log.warning("the release is not kept for the next start: %s", exc)
+            self.is_saved = False
+        else:
+            self.is_saved = True
+
+    def _kills(self, ref: ReleaseRef) -> bool:
+        return ref.sha256 != self._watched and self._content.deaths.get(ref.sha256, 0) >= MAX_DEATHS

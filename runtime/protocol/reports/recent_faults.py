@@ -1,0 +1,62 @@
+"""The faults that a node's recent requests show."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+
+from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages.health import ProblemKind
+
+RECENT_S, LONGEST_S, ENOUGH_REQUESTS = 60.0, 3600.0, 20
+"""The requests of the last minute count. If they are fewer than enough, earlier ones count too."""
+FEWEST_FAULTS = 3
+FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
+REMEDIES = {
+    "failed_deadline": "they were late; give them more time, or add a server",
+    "failed_overload": "no machine had time or budget for them; give them more time, send fewer, or add a server",
+    "failed_peer_lost": "a server was lost; check the servers and the network",
+    "failed_bad_input": "the model did not take them; see the errors that the application gets",
+    "failed_internal": "the model failed; see the node's log, and try `drlctl rollback`",
+}
+FALLBACKS = ("no_decision", "bad_decisions", "decision_timeouts", "decided_again")
+
+
+class RecentFaults:
+    """Compares a node's counters with earlier ones. On a server only errors count, because devices make up for its refusals."""
+
+    def __init__(self, tier: Tier) -> None:
+        self._failures = list(REMEDIES) if tier == "device" else ["failed_internal"]
+        self._before = Counter[str]()
+        self._since: deque[tuple[float, Counter[str]]] = deque()
+        """The time of each change, and the counters after it."""
+
+    def find(self, counters: Counter[str], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
+        """As in Condition. Call it once a second. `in_time`: the site's goal, which may allow more failures."""
+        recent = self._count_recent(counters, at_s)
+        num_ended = self._count_ended(recent)
+        num_failed = num_ended - recent["results"]
+        num_fallbacks = sum(recent[name] for name in FALLBACKS)
+        faults: dict[ProblemKind, str] = {}
+        if num_failed >= FEWEST_FAULTS and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended:
+            faults["requests"] = (
+                f"has failed {num_failed} of its last {num_ended} requests: {REMEDIES[max(self._failures, key=recent.__getitem__)]}"
+            )
+        if num_fallbacks >= FEWEST_FAULTS and num_fallbacks > FALLBACK_SHARE * num_ended:
+            faults["fallback"] = (
+                f"has fallen back {num_fallbacks} times in its last {num_ended} requests; its log says if the policy or a server fails"
+            )
+        return faults
+
+    def _count_recent(self, counters: Counter[str], at_s: float) -> Counter[str]:
+        if self._count_ended(counters) != self._count_ended(self._since[-1][1] if self._since else self._before):
+            self._since.append((at_s, counters.copy()))
+        while self._since:
+            changed_at_s, oldest = self._since[0]
+            has_enough = self._count_ended(counters) - self._count_ended(oldest) >= ENOUGH_REQUESTS
+            if at_s - changed_at_s < (RECENT_S if has_enough else LONGEST_S):
+                break
+            self._before = self._since.popleft()[1]
+        return counters - self._before
+
+    def _count_ended(self, counters: Counter[str]) -> int:
+        return counters["results"] + sum(counters[name] for name in self._failures)

@@ -1,0 +1,260 @@
+"""A site in virtual time: the real controller and the machines' real logic, with real files and frames, but no sockets and no models."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import math
+import random
+import shutil
+from collections import deque
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from drlctl.controller.daemon import Daemon
+from drlctl.operate.founding import new_token, prepare_site
+from drlctl.runtime import files
+from drlctl.runtime.artifacts.manifest import StoredFile
+from drlctl.runtime.artifacts.release import Release, ReleasedModel
+from drlctl.runtime.errors import InvalidRelease, MalformedMessage, NotAllowed
+from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.keys.keyring import Keyring, read_allowed
+from drlctl.runtime.messages import DeviceReport, JoinQuery, Message, NodeReport, StatusQuery, Tier
+from drlctl.runtime.messages.health import Condition, Problem
+from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.node.releases import HeldRelease, Releases
+from drlctl.runtime.protocol.events import Instruction, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
+from drlctl.site.description import parse_description
+from drlctl.site.follower import RunningMember, make_query
+from drlctl.site.machine import Machine, NodeOptions, exchange, read_machine, save_machine
+from drlctl.site.releases import ReleaseFolder, site_key
+from drlctl.site.tokens import decode_token, to_sign
+
+parse_once = cache(parse_description)
+
+
+class VirtualSite:
+    """The clock, the disks, the controller and its router."""
+
+    def __init__(self, root: Path, draw: random.Random, patch: pytest.MonkeyPatch) -> None:
+        self.folder = root / "site"
+        self.draw = draw
+        self.now_s = 0.0
+        self.full_disks: set[Path] = set()
+        self.machines: dict[str, VirtualMachine] = {}
+        self.inboxes: dict[bytes, deque[Any]] = {}
+        """The frames on their way from the controller, for each open connection."""
+        self.victims: dict[str, str] = {}
+        """The hash of each release, the oldest first -> the machine that it kills."""
+        self.ids = itertools.count()
+        self.daemon: Daemon | None = None
+        self.router: Any = SimpleNamespace(send=self._send, sender_host="", take_num_displaced=int)
+        self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
+        patch.setattr("time.monotonic", lambda: self.now_s)
+        patch.setattr("secrets.randbelow", draw.randrange)
+        patch.setattr("os.fsync", lambda _: None)
+        patch.setattr("drlctl.controller.candidate.parse_description", parse_once)
+        patch.setattr(files, "write_atomically", self._write)
+        patch.setattr(JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job)))
+        patch.setattr(ReleaseFolder, "check_files", lambda *_: None)
+        prepare_site(self.folder, hosts=["hub"])
+        self.key = site_key(self.folder)
+
+    def _write(self, path: Path, data: bytes) -> None:
+        if any(map(path.is_relative_to, self.full_disks)):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.with_name("new").write_bytes(data)
+        path.with_name("new").replace(path)
+
+    def _send(self, connection: bytes, frames: Any) -> bool:
+        self.inboxes.get(connection, deque()).append(frames)
+        return connection in self.inboxes
+
+    def connect(self) -> bytes:
+        connection = b"%d" % next(self.ids)
+        self.inboxes[connection] = deque()
+        return connection
+
+    def admits(self, key: OwnKey) -> bool:
+        if self.daemon is not None:
+            self.keyring.refresh()
+        return self.daemon is not None and self.keyring.holder(key.curve_public) is not None
+
+    def tell(self, key: OwnKey, connection: bytes, message: Message) -> None:
+        self.router.sender = self.keyring.holder(key.curve_public)
+        if self.router.sender is None:  # the list of keys is damaged, so the guard ends all connections
+            self.inboxes.clear()
+            return
+        self.daemon._answer(self.router, connection, to_frames(message))
+
+    def ask(self, key: OwnKey, message: Message) -> Any:
+        connection = self.connect()
+        self.tell(key, connection, message)
+        return from_frames(self.inboxes.pop(connection)[0], MAX_LIST_BYTES)[0]
+
+    def start_controller(self) -> None:
+        if self.daemon is None:
+            self.daemon = Daemon(self.folder)
+            self.keyring = Keyring(self.folder / "keys")
+
+    def kill_controller(self) -> None:
+        if self.daemon is not None:
+            self.daemon._source.close()
+            self.daemon._waker.close()
+        self.daemon = None
+        self.inboxes.clear()
+
+    def restore(self, backup: Path) -> None:
+        self.kill_controller()
+        shutil.rmtree(self.folder)
+        shutil.copytree(backup, self.folder)
+
+    def join(self, name: str, tier: Tier) -> bool:
+        """Whether the controller has admitted the machine."""
+        token = decode_token(new_token(self.folder, tier, 60.0)[0]).key
+        key = OwnKey(self.draw.randbytes(32))
+        if not self.admits(token):
+            return False
+        membership = self.ask(token, JoinQuery(request_id=0, name=name, key=key.public, proof=key.sign(to_sign(token.public))))
+        machine = self.machines[name] = VirtualMachine(self, name, tier, key)
+        options = NodeOptions(listen="tcp://10.0.0.1:7000")
+        save_machine(
+            machine.folder, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership, options=options)
+        )
+        machine.start()
+        return True
+
+    def release(self, victim: str = "") -> str:
+        """Order a new version of the model, and return the hash of its release."""
+        manifest = StoredFile(path="manifest", sha256="0" * 64, num_bytes=1)
+        model = ReleasedModel(model="net", version=str(next(self.ids)), manifest=manifest)
+        folder = ReleaseFolder(self.folder)
+        stored = folder.add(Release(number=1, models=(model,), policies={}), self.key)
+        folder.order(stored.release.number, "direct")
+        self.victims[stored.file.sha256] = victim
+        return stored.file.sha256
+
+    def pass_time(self, seconds: float) -> None:
+        """All machines have a turn, in any order, and then the controller."""
+        self.now_s += seconds
+        if self.daemon is not None:
+            self.daemon._ticked_at_s = self.daemon._caught_up_at_s = self.now_s
+        for machine in self.draw.sample(list(self.machines.values()), len(self.machines)):
+            machine.take_turn()
+        if self.daemon is not None:
+            self.daemon._releases.take_loaded()
+            self.daemon._check(self.router)
+            self.daemon._roll_out(self.router)
+
+    @property
+    def release_in_use(self) -> str:
+        return self.daemon._supervisor.loaded.file.sha256 if self.daemon is not None else ""
+
+    def list_unconfirmed(self) -> list[str]:
+        return [name for names in self.ask(self.key, StatusQuery(request_id=0)).unconfirmed.values() for name in names]
+
+    def find_problems(self) -> list[Problem]:
+        return self.daemon._supervisor.find_problems(self.now_s)
+
+
+class VirtualMachine:
+    """The part of a node's process that follows memberships and releases."""
+
+    def __init__(self, site: VirtualSite, name: str, tier: Tier, key: OwnKey) -> None:
+        self.site = site
+        self.name = name
+        self.tier = tier
+        self.key = key
+        self.folder = site.folder.with_name(name)
+        self.has_power = self.has_link = True
+        self._follower = self._node = b""
+
+    @property
+    def peers(self) -> set[str]:
+        return {holder.name for holder in read_allowed(self.folder / "keys")} - {"controller"}
+
+    @property
+    def release(self) -> str:
+        return self._releases.present.ref.sha256 if self._releases.present.ref else ""
+
+    def start(self) -> None:
+        """Begin with nothing but the disk."""
+        self.disconnect()
+        self.has_power = True
+        self.instance = str(next(self.site.ids))
+        self._member = RunningMember(self.folder, read_machine(self.folder))
+        self._record = ReleaseRecord(self.folder / "release.json")
+        self._releases = Releases(HeldRelease(self._record.last, {}), lambda _: None)
+        if self._record.last is not None:
+            self._record.begin_probation(self._record.last, self.site.now_s)
+
+    def disconnect(self) -> None:
+        """The messages on their way are lost."""
+        self.site.inboxes.pop(self._follower, None)
+        self.site.inboxes.pop(self._node, None)
+
+    def take_turn(self) -> None:
+        site = self.site
+        if not self.has_power:
+            return
+        if self._record.is_due(site.now_s):
+            self._record.update(site.now_s)
+        if self._node not in site.inboxes:
+            self._releases.is_connected = False
+            if self.has_link and site.admits(self.key):
+                self._follower = site.connect()
+                self._node = site.connect()
+                site.tell(self.key, self._follower, make_query(self._member.machine))
+        self._follow_membership()
+        while site.inboxes.get(self._node):
+            self._perform(self._releases.on_rollout(from_frames(site.inboxes[self._node].popleft())[0], site.now_s))
+        self._perform(self._releases.advance(site.now_s))
+        if self._node in site.inboxes:
+            site.tell(self.key, self._node, self._make_report())
+
+    def _follow_membership(self) -> None:
+        inbox = self.site.inboxes.get(self._follower)
+        try:
+            if membership := exchange(SimpleNamespace(monitor=None, recv=lambda: inbox.popleft() if inbox else None), None):
+                self._member.follow(membership)
+        except NotAllowed as exc:
+            self._member.leave(str(exc))
+        except MalformedMessage:
+            return
+        self._member.save()
+
+    def _make_report(self) -> Message:
+        own = self._member.condition
+        condition = Condition(self.instance, own.membership, {kind: text for kind, text in own.faults.items() if text})
+        if self.tier == "device":
+            return DeviceReport(
+                name=self.name, emulated=False, nodes=(), links=(), ended=(), release=self._releases.view, condition=condition
+            )
+        return NodeReport(name=self.name, tier=self.tier, release=self._releases.view, condition=condition)
+
+    def _perform(self, instructions: list[Instruction]) -> None:
+        for instruction in instructions:
+            if isinstance(instruction, KeepRelease):
+                self._record.keep(instruction.ref)
+            elif isinstance(instruction, LoadRelease):
+                self._load(instruction)
+
+    def _load(self, job: LoadRelease) -> None:
+        error = "the disk is full" if self.folder in self.site.full_disks else ""
+        try:
+            self._record.check(job.ref)
+        except InvalidRelease as exc:
+            error = str(exc)
+        if not error:
+            self._record.begin_probation(job.ref, self.site.now_s)
+            if self.site.victims[job.ref.sha256] == self.name:
+                self.start()
+                return
+        self._perform(self._releases.on_loaded(ReleaseLoaded(ref=job.ref, error=error, at_s=self.site.now_s), {}))
