@@ -40,7 +40,7 @@ from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ended_of
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, ended_of
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer
 from drlctl.site.members import changing_members
@@ -79,6 +79,8 @@ class SimulatedDevice:
         self.release = messages.ReleaseView()
         self.hidden_slowdown = 1.0
         self.error = ""
+        self._reported_at_s = 0.0
+        self.period_s = REPORT_PERIOD_S
         self.num_reports = self.num_requests = 0
         self.is_active = True
         self._condition = Condition(instance=name)
@@ -96,6 +98,10 @@ class SimulatedDevice:
                 assert isinstance(message, messages.Chunk), message
                 self._take(tensors[0].tobytes())
         self._follow()
+        is_urgent = self.rollout.candidate is not None and self._next_at_s <= now_s
+        if not is_urgent and now_s - self._reported_at_s < self.period_s - ROLLOUT_PERIOD_S / 2:
+            return
+        self._reported_at_s = now_s
         report = self._report(now_s)
         if self._node.send(to_frames(report)):
             self.num_reports += 1
@@ -176,7 +182,8 @@ class Steps:
     """Runs the devices, and prints what the controller needs for them."""
 
     def __init__(self, controller: Process, token: str, devices: list[SimulatedDevice], period_s: float) -> None:
-        self._period_s = period_s
+        for device in devices:
+            device.period_s = period_s
         self._process = psutil.Process(controller.pid)
         self._request = urllib.request.Request(f"{controller.ready['http']}/metrics", headers={"Authorization": f"Bearer {token}"})
         self._devices = devices
@@ -197,7 +204,7 @@ class Steps:
             while True:
                 round_at_s = time.monotonic()
                 for index, device in enumerate(self._devices):
-                    if (early_s := round_at_s + self._period_s * (index + 1) / len(self._devices) - time.monotonic()) > 0.002:
+                    if (early_s := round_at_s + ROLLOUT_PERIOD_S * (index + 1) / len(self._devices) - time.monotonic()) > 0.002:
                         time.sleep(early_s)
                     device.step(time.monotonic())
                 if round_at_s >= scraped_at_s + 1.0 and scraped.done():
@@ -230,7 +237,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.many_devices", description=__doc__)
     parser.add_argument("--devices", type=int, default=1000)
     parser.add_argument("--rate", type=float, default=1.0, help="requests a second of each device")
-    parser.add_argument("--period", type=float, default=REPORT_PERIOD_S, help="seconds between two reports; default: as real devices")
+    parser.add_argument("--period", type=float, default=REPORT_PERIOD_S, help="most seconds between two reports; default: as real devices")
     parser.add_argument("--stay", type=float, default=0.0, help="seconds to go on during the trial, for a look at the page and the status")
     options = parser.parse_args()
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
@@ -267,7 +274,7 @@ def main() -> None:
 
 def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[RolloutMode], int], stay_s: float) -> None:
     """Each step ends when the controller's metrics, or the devices, show that it has reached all."""
-    print(f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'unread':>8}")
+    print(f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'late s':>8}")
     steps.run(
         "all connect and fetch the policy",
         lambda _: steps.metrics["drlctl_devices"] == len(devices) and all(device.release.present for device in devices),

@@ -28,6 +28,7 @@ class LoadedRelease:
     def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
         self.release, self.file = stored
         self.scenario = parse_description(self.release.description)
+        self.limits = self.scenario.workload.max_similarity, self.scenario.allowance, self.scenario.fit.data.private
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 

@@ -80,8 +80,6 @@ CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
 MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
-BEHIND_S = 5.0
-"""If messages have waited without a break for this time, the controller reads less of each report until none waits."""
 MAX_UNREAD = 16
 """Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
 STRANGER_BYTES = 24 << 20
@@ -295,7 +293,7 @@ class Daemon:
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:
-            self._supervisor.read(sender, report, self._ticked_at_s, is_behind=self._ticked_at_s - self._caught_up_at_s > BEHIND_S)
+            self._supervisor.read(sender, report, self._ticked_at_s)
         except Exception:  # whatever a report causes, the controller goes on
             self.metrics.malformed.inc()
             log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)

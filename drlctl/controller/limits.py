@@ -12,7 +12,7 @@ from drlctl.runtime.host.logs import log_state
 Limit = Literal["devices", "time", "files"]
 REASONS: dict[Limit, str] = {
     "devices": "more nodes report than it has room for; divide them among several sites",
-    "time": "reports come faster than it reads them, so its figures lack requests; give it a faster core, or fewer devices",
+    "time": "reports come faster than it reads them, so its figures are late; give it a faster core, or fewer devices",
     "files": "it closes connections, because it may not open more files; raise `ulimit -Hn`, or LimitNOFILE of its service",
 }
 NOT_FOLLOWED = "the controller does not follow all devices"
@@ -24,14 +24,14 @@ class Limits:
     """One thread calls `reach`.  Any may call `sentences`."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        meaning = "Reports that were not read (`devices`, `time`) and connections that were closed (`files`) at a limit of the controller"
+        meaning = "Unread reports (`devices`), seconds of a long backlog (`time`) and closed connections (`files`)"
         counter = Counter("drlctl_unfollowed", meaning, ("limit",), registry=registry)
         self._counters = {limit: counter.labels(limit) for limit in REASONS}
         self._reached_at_s = dict.fromkeys(REASONS, -math.inf)
         self._logged_at_s = dict.fromkeys(REASONS, -math.inf)
 
     def reach(self, limit: Limit, at_s: float, number: int = 1) -> None:
-        """So many reports or connections were beyond a limit."""
+        """So many reports, seconds or connections were beyond a limit."""
         self._counters[limit].inc(number)
         self._reached_at_s[limit] = at_s
         if at_s - self._logged_at_s[limit] >= TOLD_S:

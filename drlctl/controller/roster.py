@@ -11,8 +11,6 @@ from drlctl.runtime.messages import DeviceReport
 
 MAX_DEVICES = 2000
 """Further devices get the policy, but their reports are not read."""
-TURNS_PER_S = 500
-"""Most reports of all devices whose requests count in a second, while the controller is behind."""
 
 
 class Sender(NamedTuple):
@@ -45,8 +43,6 @@ class ReportingDevice:
     report: DeviceReport
     heard_at_s: float
     wanted_name: str = ""
-    due_at_s: float = 0.0
-    """Its next turn to have the requests of a report counted."""
 
 
 class Roster:
@@ -73,17 +69,10 @@ class Roster:
             names = itertools.chain([wanted], (f"{wanted} ({number})" for number in itertools.count(2)))
             name = next(free for free in names if free not in self._names)
             self._names.add(name)
-        device = ReportingDevice(name, sender, report, at_s, wanted, known.due_at_s if known is not None else at_s)
+        device = ReportingDevice(name, sender, report, at_s, wanted)
         self.devices[sender.device_id] = device
         return device
 
     def drop(self, device_id: str) -> None:
         """Forget a device."""
         self._names.remove(self.devices.pop(device_id).name)
-
-    def take_turn(self, device: ReportingDevice) -> bool:
-        """Whether it is the turn of the device's last report.  All devices have equal turns, however much they report."""
-        if device.heard_at_s < device.due_at_s:
-            return False
-        device.due_at_s = device.heard_at_s + len(self.devices) / TURNS_PER_S
-        return True

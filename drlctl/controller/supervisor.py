@@ -167,16 +167,14 @@ class Supervisor:
             turn = candidate.trial.turn_of(device.name) if device is not None else None
         return Rollout(present=present, candidate=candidate.loaded.ref(), turn=turn)
 
-    def read(self, sender: Sender, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
-        """Take in a device's report.  `is_behind`: messages have waited for long, so requests count only in their device's turn."""
+    def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
+        """Take in a device's report."""
         if (device := self._roster.hear(sender, report, at_s)) is None:
             self.limits.reach("devices", at_s)
             return
         node = NodeReport(name=device.wanted_name, tier="device", release=report.release, condition=report.condition)
         self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
-        if report.ended and is_behind and not self._roster.take_turn(device):
-            self.limits.reach("time", at_s)
-        elif report.ended:
+        if report.ended:
             with np.errstate(all="ignore"):  # devices may report any number
                 self._count(device)
         self._advance(at_s)
@@ -193,6 +191,8 @@ class Supervisor:
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
         """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
         self._now_s = at_s
+        if lag_s > SILENT_S:
+            self.limits.reach("time", at_s)
         read_until_s = at_s - min(lag_s, MAX_LAG_S)
         self.holdings.tick(read_until_s)
         if self._candidate is not None:
@@ -345,7 +345,8 @@ class Supervisor:
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:
             self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
-        self._previous = None if candidate.mode == "back" else self.loaded
+        keeps_limits = candidate.loaded.limits == self.loaded.limits  # no node's word may loosen them again
+        self._previous = self.loaded if keeps_limits and candidate.mode != "back" else None
         self._used_at_s = self._now_s
         self.loaded = candidate.loaded
 

@@ -27,8 +27,6 @@ from drlctl.runtime.messages import (
     Membership,
     MembershipQuery,
     Message,
-    NodeReport,
-    Observation,
     Place,
     Refused,
     Tier,
@@ -146,11 +144,11 @@ class Registry:
 
     def refusal(self, sender: Holder, message: Message) -> str:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
-        if sender.key in self.removed:
+        if sender.key not in self._by_key and sender.key in self.removed:
             return REMOVED
         if not sender.is_trusted:
             return "this key may only ask to join"
-        claimed = message.tier if isinstance(message, NodeReport) else "device" if isinstance(message, DeviceReport | Observation) else None
+        claimed = "device" if isinstance(message, DeviceReport) else getattr(message, "tier", None)
         tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
         return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"
 

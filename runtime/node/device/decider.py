@@ -106,6 +106,7 @@ class Decider:
         self._timeouts: list[tuple[float, int]] = []
         self._feedback = Feedback() if controller or self.policies.present else None
         self.outbox = Outbox()
+        self._reported_at_s = 0.0
         self._reported: object = None
         """The state in the last report. A resting device reports a change at once."""
 
@@ -236,6 +237,8 @@ class Decider:
             return
         if outcome.status == "bad_input" and (request is None or request.origin is None or request.turn is None):
             return  # only a trial counts it, because a broken model also fails on good inputs, or answers them with NaN
+        if self._node.releases.rollout.candidate:
+            self.report_at(self._reported_at_s + ROLLOUT_PERIOD_S)
         if request is None or request.origin is None:
             self._feedback.add(ended_of(request_id, outcome, is_decided_once=False), None, 0.0)
         else:
@@ -300,8 +303,7 @@ class Decider:
 
     def _report(self, feedback: Feedback, at_s: float, rest_s: float) -> list[Send]:
         period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * rest_s)
-        if self._node.releases.rollout.candidate and rest_s < math.inf:
-            period_s = ROLLOUT_PERIOD_S
+        self._reported_at_s = at_s
         ended, origins = feedback.take(at_s, period_s)
         now = self._node.status(0, at_s)
         report = DeviceReport(

@@ -239,7 +239,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if session is not None:  # a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
                 fetch_parts(session, file, self._store)
-        self.record.begin_probation(ref, time.perf_counter())
+        if needs_restart or any(f"{model.model}@{model.version}" not in self._provision.engines for model in models):
+            self.record.begin_probation(ref, time.perf_counter())
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
             self._measure_power(prepared[0][1])

@@ -15,7 +15,7 @@ from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
 from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
-"""Time between two reports: usually, and during a rollout. Each report costs a device as much as a decision."""
+"""Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
 PINGS_PER_REPORT = 3
 """Of a device that rests."""
 MAX_ORIGINS_BYTES = 32 * 1024

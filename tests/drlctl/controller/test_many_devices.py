@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import time
-from collections import Counter
 
 import pytest
 from msgspec.structs import replace
@@ -15,13 +14,13 @@ from drlctl.controller.history import FairLog
 from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.snapshot import SHOWN_DEVICES, snapshot
-from drlctl.controller.roster import TURNS_PER_S, Roster, Sender
+from drlctl.controller.roster import Roster, Sender
 from drlctl.controller.summary import with_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import status_of
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, ReleaseView
-from drlctl.runtime.protocol.reports.feedback import ROLLOUT_PERIOD_S, ended_of
+from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.drlctl.world import device_of, released, rule_bundle, supervised
@@ -31,9 +30,9 @@ BUSY = replace(EMPTY, ended=(ended_of(1, Outcome(request_id=1, status="ok")),))
 OWN = ControllerReport(request_id=1, pid=1, stopping=False)
 
 
-def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float, *, is_behind: bool = False) -> None:
+def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float) -> None:
     for number in numbers:
-        supervisor.read(Sender(b"%d" % number), replace(report, name=f"d{number}"), at_s, is_behind=is_behind)
+        supervisor.read(Sender(b"%d" % number), replace(report, name=f"d{number}"), at_s)
 
 
 @pytest.mark.slow
@@ -74,26 +73,16 @@ def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
     assert not supervisor.limits.sentences(TOLD_S)
 
 
-def test_a_controller_that_is_behind_leaves_out_requests_but_no_device() -> None:
+def test_a_controller_that_is_behind_says_so_and_leaves_nothing_out() -> None:
     supervisor, _ = supervised()
     for _ in range(3):
-        hear(supervisor, range(2), BUSY, 0.0, is_behind=True)
-    assert len(supervisor.history.latest) == 2
-    assert "faster than it reads" in supervisor.limits.sentences(0.0)[0]
+        hear(supervisor, range(2), BUSY, 0.0)
+    assert len(supervisor.history.latest) == 6
     supervisor.tick(2 * SILENT_S, lag_s=2 * SILENT_S)
+    assert "faster than it reads" in supervisor.limits.sentences(2 * SILENT_S)[0]
     assert len(supervisor.devices) == supervisor.view.num_nodes == 2
     supervisor.tick(2 * MAX_LAG_S, lag_s=2 * MAX_LAG_S)
     assert not supervisor.devices
-
-
-def test_many_devices_have_equal_turns_however_much_one_reports() -> None:
-    devices = Roster()
-    turns = Counter[int]()
-    for step in range(16):
-        for number in [*range(TURNS_PER_S), *[0] * 50]:
-            device = devices.hear(Sender(b"%d" % number), replace(BUSY, name=str(number)), step * ROLLOUT_PERIOD_S)
-            turns[number] += devices.take_turn(device) and step >= 8
-    assert set(turns.values()) == {2}
 
 
 def test_a_device_gets_its_name_back_when_its_old_connection_is_forgotten() -> None:

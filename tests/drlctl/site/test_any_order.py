@@ -41,6 +41,7 @@ class Story:
         self.order = site.release()
         self.may_undo = False
         """Whether the owner has given lost changes up."""
+        self.withdrawn: set[str] = set()
         self.unsaved: set[str] = set()
         """The releases that came into use while the controller could not write.  Health says that it loses them."""
         self.dropped: dict[str, set[str]] = {}
@@ -136,7 +137,7 @@ class Story:
         return {name for name, tier in self.members.items() if tier in TRUSTS[machine.tier]} - {machine.name}
 
     def wait(self, *steps_s: float) -> None:
-        """Meanwhile no machine trusts a removed peer again, or goes back to an earlier release unless its own kills."""
+        """Meanwhile no machine trusts a removed peer again, or goes back to an earlier release unless health has said so."""
         ages = {release: age for age, release in enumerate(["", *self.site.victims])}
         for step_s in steps_s:
             before = [(one, one.instance, one.peers, one.release) for one in self.site.machines.values()]
@@ -145,13 +146,15 @@ class Story:
             if self.site.folder in self.site.full_disks and self.site.release_in_use != in_use:
                 assert self.is_named("controller", "disk")
                 self.unsaved.add(self.site.release_in_use)
+            if self.site.release_in_use != in_use and self.is_named("controller", "release"):
+                self.withdrawn.add(in_use)
             for machine, instance, peers, release in before:
                 dropped = self.dropped.setdefault(instance, set())
                 dropped |= (peers - machine.peers) & self.removed
                 if machine.instance == instance and not self.may_undo:
                     assert not dropped & machine.peers, "a restore has undone a removal"
                     if ages[machine.release] < ages[release] and release not in self.unsaved:
-                        assert self.site.victims[release], "a restore has undone a release"
+                        assert release in self.withdrawn, "a restore has undone a release"
 
     def is_named(self, machine: str, *kinds: str) -> bool:
         return any(problem.machine == machine and problem.kind in kinds for problem in self.site.find_problems())
@@ -186,7 +189,7 @@ class Story:
         self.order = self.site.release()
         self.wait(*[2] * 8, 40, 40, 1000, *[2] * 4)
         for machine in self.list_members():
-            assert (machine.peers, machine.release) == (self.expect_peers(machine), self.order), machine.name
+            assert (machine.peers, machine.release) == (self.expect_peers(machine), self.order), "wrong peers or release at the end"
         assert [problem for problem in self.site.find_problems() if not problem.machine.startswith("absent")] == []
 
 
