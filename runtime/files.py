@@ -122,7 +122,7 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
             except filelock.Timeout:
                 raise BlockingIOError(errno.EAGAIN, "another process has the lock", str(path)) from None
             except OSError as exc:
-                if exc.errno not in (errno.EROFS, errno.ENOSPC):  # on such a disk, the block can still read
+                if exc.errno not in (errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EIO):  # on such a disk, the block can still read
                     raise
         yield
 
@@ -181,7 +181,7 @@ def write_with_spare(path: Path, data: bytes) -> None:
 
 def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str) -> T | None:
     """Like `read_json`, but from the second copy if the first is damaged. None if both are missing."""
-    copies = [each for each in (path, spare_of(path)) if each.exists()]
+    copies = [each for each in (path, spare_of(path)) if os.path.exists(each)]
     for each in copies:
         with contextlib.suppress(error):
             return read_json(each, kind, what, error=error)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -122,7 +123,7 @@ def command(
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:
         given = replace(given, allowed_policies=allowed)
-    if policies or allow_network or any(path.startswith(DATASET) for path in (given.data or {}).values()):
+    if allowed or given.networks or any(path.startswith(DATASET) for path in (given.data or {}).values()):
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
         decode_token(token)
@@ -136,7 +137,7 @@ def command(
             raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
     if service:
         install([services.node_unit(folder)], starts=not image)
-        note("it runs as drlctl-node.service, also after a boot")
+        note("drlctl-node.service runs it at each boot")
 
 
 def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
@@ -145,11 +146,11 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
 
     from drlctl.operate.joined_node import node_config, pages_of
     from drlctl.runtime.errors import InvalidInput
-    from drlctl.site.first_boot import FIRST_BOOT_NAME, read_first_boot
+    from drlctl.site.first_boot import FIRST_BOOT_NAME, FirstBoot, read_first_boot
     from drlctl.site.machine import join, read_machine, save_machine
     from drlctl.site.tokens import decode_token
 
-    kept = read_first_boot(folder)
+    kept = FirstBoot() if given.token else read_first_boot(folder)
     token = given.token or kept.token
     known = (
         join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller) if token else read_machine(folder)
@@ -163,9 +164,9 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     if needs_node or not machine.is_person:
         node_config(folder, machine)
     pages = pages_of(folder, machine)
-    if machine != known:
+    if machine != read_machine(folder):
         save_machine(folder, machine)
-    if kept.token:
+    with contextlib.suppress(OSError):
         (folder / FIRST_BOOT_NAME).unlink()
     note(f"this machine is in the site at {machine.controller_host}, as {machine.membership.tier} with the name {machine.membership.name}")
     if pages is not None and machine.membership.tier == "device":

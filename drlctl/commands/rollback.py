@@ -21,7 +21,8 @@ def command(
 ) -> None:
     """Go back to a site's previous release, with its settings.
 
-    Run it on the controller's host.  During a rollout, it withdraws the new release.  Each further call goes back one more, up to five.
+    Run it on the controller's host.  During a rollout or after a failed one, it gives the new release up.
+    Each further call goes back one more, up to five.
     """
     from drlctl.site.description import list_changes, read_description
     from drlctl.site.folder import site_dir

@@ -22,6 +22,7 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
 
     if read_members(site).ahead:
         note("machines that are ahead of this restored controller get the release only after `drlctl rollback --to-backup`")
+        wait = False
     if not wait:
         if as_json:
             print_json({"release": order.number, "result": "ordered"})

@@ -65,7 +65,7 @@ from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
 from drlctl.site.folder import measured_dir
 from drlctl.site.members import read_members
-from drlctl.site.registry import Registry, SiteFacts
+from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.relay import Relay
 
 log = logging.getLogger(__name__)
@@ -134,6 +134,7 @@ class Daemon:
             parent = Descriptor(0) if exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
+            self._follow_members(router)
             announce({"ready": True, "address": router.address, "http": http.address, "policies": self._list_policies()})
             stack.enter_context(notifying(self))
             gc.collect()
@@ -207,11 +208,14 @@ class Daemon:
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
         heard = {report.name for report in self._supervisor.holdings.reports}
-        clouds = frozenset(one.name for one in self._registry.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S)
+        clouds = frozenset(
+            one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
+        )
         self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, clouds - heard))
         for change in self._registry.changes():
             self._send(router, *change)
-        self._supervisor.forget(set(self._registry.removed))
+        self._supervisor.forget(set(self._registry.members.removed))
+        self._supervisor.holdings.ahead = self._registry.members.ahead
         problems = [
             *self._registry.find_problems(heard),
             *(Problem("upgrade", "controller", text) for text in self._other_versions.sentences(at_s)),
@@ -326,6 +330,8 @@ class Daemon:
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
         """Refuse a valid message that is not for a controller, if it has a request id."""
         self.metrics.malformed.inc()
+        if text != REMOVED:  # a removed machine may go on reporting for ever
+            log.warning("refused a message: %s", text)
         request_id = getattr(message, "request_id", None)
         if request_id is not None:
             self._send(router, peer, Refused(request_id=request_id, message=text))

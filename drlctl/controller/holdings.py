@@ -15,8 +15,8 @@ from drlctl.runtime.messages.releases import KILLS, is_behind
 
 MAX_NODES = 4000
 """Further nodes get the releases, but nobody waits for them."""
-MAX_SHOWN, MAX_SHOWN_ERRORS = 16, 8
-"""So many nodes, and so many of their errors, fit on a screen."""
+MAX_SHOWN = 16
+"""So many nodes fit on a screen."""
 GATHER_S = 3.0
 """Time after the controller's start in which the nodes connect.  They try four times a second."""
 PATIENCE_S = 30.0
@@ -38,6 +38,8 @@ class Holdings:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
         self._starts = defaultdict[str, Starts](Starts)
         """By the id of a node.  They outlast its silences."""
+        self.ahead: Collection[str] = ()
+        """The names of the nodes that do not follow a restored controller.  No release waits for them."""
         self._started_at_s: float | None = None
         self._awaited_since_s: float | None = None
         self._most_since_s: float | None = None
@@ -48,13 +50,6 @@ class Holdings:
         `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again.
         """
         key = (node_id, report.tier)
-        if key not in self._nodes and node_id.startswith("connection"):  # such a node has another connection once it has started
-            starting = (report.name, report.tier, 0)
-            self._nodes = {
-                other: heard
-                for other, heard in self._nodes.items()
-                if (heard.report.name, heard.report.tier, heard.report.release.present) != starting
-            }
         if key in self._nodes or len(self._nodes) < MAX_NODES:
             self._nodes[key] = _Heard(report, connection, forget_at_s)
             self._starts[node_id].hear(report, at_s)
@@ -94,9 +89,7 @@ class Holdings:
                     node.tier == "device",
                 )
             )
-        first = [replace(node, condition=Condition()) for node in reports[:MAX_SHOWN]]
-        further = [node for node in first if node.release.error][MAX_SHOWN_ERRORS:]
-        nodes = tuple(replace(node, release=replace(node.release, error="see its log")) if node in further else node for node in first)
+        nodes = tuple(replace(node, condition=Condition()) for node in reports[:MAX_SHOWN])
         return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
 
     def servers(self) -> Iterator[tuple[str, bytes]]:
@@ -115,7 +108,7 @@ class Holdings:
 
     def without(self, number: int) -> list[NodeReport]:
         """The nodes that do not hold this release."""
-        return [report for report in self.reports if number not in report.release.held]
+        return [report for report in self.reports if number not in report.release.held and report.name not in self.ahead]
 
     def begin_waiting(self) -> None:
         """There is a new candidate."""

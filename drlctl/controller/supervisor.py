@@ -24,7 +24,7 @@ from drlctl.controller.history import DecisionBasis, History
 from drlctl.controller.holdings import Holdings
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
-from drlctl.controller.roster import ReportingDevice, Roster, Sender
+from drlctl.controller.roster import ReportingDevice, Sender
 from drlctl.controller.trial import TrialState, Verdict
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import reported_speeds
@@ -44,6 +44,8 @@ from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.site.releases import NUM_KEPT, RolloutMode, RolloutState
 
+MAX_DEVICES = 2000
+"""Further devices get the policy, but their reports are not read."""
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
 MAX_LAG_S = 60.0
@@ -76,8 +78,7 @@ class Supervisor:
         """As in RolloutState."""
         self._last_verdict = ""
         self.holdings = Holdings()
-        self._roster = Roster()
-        self.devices = self._roster.devices
+        self.devices: dict[str, ReportingDevice] = {}
         """By `Sender.device_id`."""
         self.history = History()
         self.limits = metrics.limits
@@ -135,14 +136,22 @@ class Supervisor:
         if (candidate := self._candidate) is not None and at_s - self._offered_at_s > STUCK_S and candidate.is_waiting:
             problems.append(Problem("release", "controller", f"{self._progress(candidate)}; check them, or run `drlctl rollback`"))
         elif self._has_failed:
-            problems.append(Problem("release", "controller", f"{self._last_verdict}; mend that, and run `drlctl release` again"))
+            problems.append(
+                Problem(
+                    "release", "controller", f"{self._last_verdict}; mend that and release it again, or accept it with `drlctl rollback`"
+                )
+            )
         nodes = self.holdings.reports
         reports = {node.name: node for node in nodes} | {device.name: device.report for device in self.devices.copy().values()}
+        number = self.loaded.release.number
         for name, report in reports.items():
             problems += judge_node(name, report)
-            number = self.loaded.release.number
-            if report.release.present != number and not report.release.error and at_s - self._used_at_s > STUCK_S:
-                problems.append(blame("release", name, f"does not yet run release {number}; check its link and its log"))
+            is_starting = isinstance(report, NodeReport) and not report.release.present
+            if report.release.present != number and not report.release.error and (is_starting or at_s - self._used_at_s > STUCK_S):
+                problems.append(blame("release", name, f"does not yet run release {number}; if that lasts, check its link and its log"))
+        if reached := {route.edge for device in self.devices.copy().values() for route in device.report.routes}:
+            unreached = (node.name for node in nodes if node.tier == "edge" and node.name not in reached)
+            problems += [blame("link", name, "is reached by no device; check its firewall and its --address") for name in unreached]
         return problems
 
     def tell_problems(self, at_s: float) -> None:
@@ -169,10 +178,11 @@ class Supervisor:
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
-        if (device := self._roster.hear(sender, report, at_s)) is None:
+        if sender.device_id not in self.devices and len(self.devices) >= MAX_DEVICES:
             self.limits.reach("devices", at_s)
             return
-        node = NodeReport(name=device.wanted_name, tier="device", release=report.release, condition=report.condition)
+        device = self.devices[sender.device_id] = ReportingDevice(sender.bound_name or report.name, sender, report, at_s)
+        node = NodeReport(name=device.name, tier="device", release=report.release, condition=report.condition)
         self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
         if report.ended:
             with np.errstate(all="ignore"):  # devices may report any number
@@ -185,7 +195,8 @@ class Supervisor:
         self._advance(at_s)
 
     def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
-        if not self.holdings.read(sender.device_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
+        node_id = sender.device_id if sender.bound_name else report.name
+        if not self.holdings.read(node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
             self.limits.reach("devices", at_s)
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
@@ -199,7 +210,7 @@ class Supervisor:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
         for device_id, device in list(self.devices.items()):
             if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
-                self._roster.drop(device_id)
+                del self.devices[device_id]
         self._withdraw_killer()
         self._advance(at_s)
 
@@ -221,7 +232,7 @@ class Supervisor:
         """The nodes with these keys were removed, so nothing waits for them."""
         self.holdings.forget(keys)
         for device_id in self.devices.keys() & keys:
-            self._roster.drop(device_id)
+            del self.devices[device_id]
 
     def _advance(self, at_s: float) -> None:
         if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):

@@ -15,6 +15,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -41,21 +42,21 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
     names = {_subject(host) for host in all_hosts if host and host.isascii()}
     secret = hashlib.sha256(b"drlctl certificates\n" + Keyring(keys).own.curve_secret).digest()
     signer = ec.derive_private_key(int.from_bytes(secret[:31]), ec.SECP256R1())
-    if _may_stay(path, signer, names):
+    if path.is_symlink() or _may_stay(path, signer, names):
         tls.load_cert_chain(path)
         return
     authority, server = _make_certificates(signer, names)
-    try:
+    with suppress(OSError):
+        if path.exists():
+            path.replace(path.with_suffix(".old"))  # it may be the owner's, and only half written
         write_atomically(keys / "http.crt", authority)
         write_atomically(path, server)
-    except OSError:  # Python reads a certificate only from a file
-        if sys.platform != "linux":
-            raise
-        with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
-            file.write(server)
-            tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-    else:
+    if sys.platform != "linux":
         tls.load_cert_chain(path)
+        return
+    with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # Python reads a certificate only from a file
+        file.write(server)
+        tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 
 def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> bool:
@@ -67,7 +68,7 @@ def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.Ge
         authority = x509.load_pem_x509_certificate(path.with_suffix(".crt").read_bytes())
         server.verify_directly_issued_by(authority)
         known = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (OSError, ValueError, InvalidSignature, x509.ExtensionNotFound):
+    except (FileNotFoundError, ValueError, InvalidSignature, x509.ExtensionNotFound):
         return False
     return authority.public_key() == signer.public_key() and names.issubset(known)
 

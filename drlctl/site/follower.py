@@ -133,7 +133,7 @@ class Follower:
                     self._step()
                 except NotAllowed as exc:
                     self._member.leave(str(exc))
-                except DrlctlError as exc:
+                except (DrlctlError, OSError) as exc:
                     log_state("this machine keeps its peers", {"reason": str(exc)}, "error")
                 self._member.save()
                 if self._member.is_saved:

@@ -186,19 +186,15 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         return _join(folder, token, name, hosts, ANSWER_S)
     if known.controller_key != token.controller.hex():
         raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
-    hosts = [host] if host else list(dict.fromkeys([known.controller_host, *hosts]))
+    hosts = [host] if host else list(dict.fromkeys([*known.controller_hosts, *hosts]))
     try:
-        _ask(
-            Keyring(folder / "keys").own,
-            known.controller_key,
-            [host] if host else known.controller_hosts,
-            known.controller_port,
-            MembershipQuery(request_id=0),
-        )
+        found, _ = _ask(Keyring(folder / "keys").own, known.controller_key, hosts, known.controller_port, MembershipQuery(request_id=0))
+        if found not in known.controller_hosts:
+            known = replace(known, controller_host=found)
     except (NotAllowed, InvalidConfig):  # it was removed, or has lost its key
         return _join(folder, token, name, hosts, ANSWER_S)
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
-        with contextlib.suppress(NotAllowed, PeerLost):
+        with contextlib.suppress(NotAllowed, PeerLost, InvalidConfig, OSError):
             return _join(folder, token, name, hosts, GLANCE_S)
     if token.tier != known.membership.tier:
         raise InvalidConfig(

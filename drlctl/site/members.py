@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import secrets
+import shutil
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -21,6 +22,7 @@ from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerP
 from drlctl.runtime.messages.site import Member, MemberKind
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import from_this_host, host_of, is_wildcard
+from drlctl.site.folder import LEAST_FREE_BYTES
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
@@ -152,6 +154,7 @@ class Members(msgspec.Struct, kw_only=True):
         self._get_list(machine.tier).remove(machine)
         self.removed.append(machine.key)
         self.removed_after = self.number
+        self.ahead.pop(name, None)
         for invitation in self.invitations:
             invitation.is_revoked |= invitation.id == machine.token
         return machine
@@ -259,6 +262,7 @@ def read_members(folder: Path) -> Members:
 def changing_members(folder: Path) -> Iterator[Members]:
     """The members under a lock.  Unless the block fails, changes are saved, and the keyring follows.  Raises InvalidConfig and OSError."""
     read_members(folder)  # a folder without a site gets no lock file
+    path = folder / MEMBERS_NAME
     with locked(folder / ".members.lock"):
         before = read_members(folder)
         members = read_members(folder)
@@ -266,7 +270,9 @@ def changing_members(folder: Path) -> Iterator[Members]:
         if replace(members, ahead=before.ahead) != before:  # else any device could make all others write their disks
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
-            write_json(folder / MEMBERS_NAME, members)
+            if shutil.disk_usage(folder).free < LEAST_FREE_BYTES and path.read_bytes() == encode_json(before):
+                spare_of(path).unlink(missing_ok=True)  # its room takes the change
+            write_json(path, members)
         with contextlib.suppress(OSError):  # the controller works without these copies
+            write_with_spare(path, encode_json(members))
             write_allowed(folder / "keys", members.keyring())
-            write_with_spare(folder / MEMBERS_NAME, encode_json(members))

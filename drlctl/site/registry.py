@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 REMOVED = "this machine was removed from its site; `drlctl join` with a new token admits it again"
 RESTORED = (
     "knows changes that the controller has lost, and keeps its peers and its release; restore a newer backup, or repeat the removals"
-    " and releases since this one, and then run `drlctl rollback --to-backup`"
+    " and releases (--no-trial) since this one, and then run `drlctl rollback --to-backup`"
 )
 CONFIRM_S = 10.0
 MAX_NAMED = 8
@@ -75,21 +75,11 @@ class Registry:
         self._is_incomplete = False
         """Whether that is due at the next `follow`."""
         self._facts = SiteFacts()
-        self._members = Members(listen="", http="")
+        self.members = Members(listen="", http="")
         self._hosts: tuple[str, ...] = ()
         self._changed_at_s = 0.0
         self._error = ""
         self._read()
-
-    @property
-    def machines(self) -> list[Member]:
-        """The machines that have joined."""
-        return self._members.machines
-
-    @property
-    def removed(self) -> list[str]:
-        """The keys of the machines that were removed."""
-        return self._members.removed
 
     def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused | None:
         """None for a machine that is ahead.  `source`: the host from which the question came; empty if that is the controller's own."""
@@ -98,10 +88,10 @@ class Registry:
             if isinstance(query, JoinQuery):
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
             if (machine := self._by_key.get(sender.key)) is None:
-                raise NotAllowed(REMOVED if sender.key in self.removed else f"{sender.name} is not a machine of this site")
+                raise NotAllowed(REMOVED if sender.key in self.members.removed else f"{sender.name} is not a machine of this site")
             membership = replace(self._membership(machine), request_id=query.request_id)
             if machine.tier == "trainer":
-                return replace(membership, machines=tuple(self.machines), description=read_description(self._folder))
+                return replace(membership, machines=tuple(self.members.machines), description=read_description(self._folder))
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
         if query.number is None or machine.tier not in TIERS:
@@ -120,31 +110,31 @@ class Registry:
 
     def is_ahead(self, key: str) -> bool:
         """Whether this machine knows a change that the controller has lost."""
-        return self._members.has_lost(self._confirmed.get(key, 0))
+        return self.members.has_lost(self._confirmed.get(key, 0))
 
     def list_unconfirmed(self) -> dict[Tier, list[str]]:
         """As in ControllerReport."""
-        done = {key for key, number in self._confirmed.items() if self._members.has_made(number) and number > self._members.removed_after}
-        return {tier: [one.name for one in self.machines if one.tier == tier and one.key not in done][:MAX_NAMED] for tier in TIERS}
+        done = {key for key, number in self._confirmed.items() if self.members.has_made(number) and number > self.members.removed_after}
+        return {tier: [one.name for one in self.members.machines if one.tier == tier and one.key not in done][:MAX_NAMED] for tier in TIERS}
 
     def find_problems(self, heard: Collection[str]) -> Iterator[Problem]:
         """`heard`: the names of the machines that report."""
         is_overdue = time.monotonic() - self._changed_at_s > CONFIRM_S
-        for machine in self.machines:
+        for machine in self.members.machines:
             name = machine.name
             if name not in heard:
                 yield blame("down", name, f"has joined, but does not report; check its power and network, or run `drlctl remove {name}`")
             if self.is_ahead(machine.key):
                 yield blame("backup", name, RESTORED)
-            elif name in heard and is_overdue and self._confirmed.get(machine.key, self._members.number) != self._members.number:
+            elif name in heard and is_overdue and self._confirmed.get(machine.key, self.members.number) != self.members.number:
                 yield blame("membership", name, "has not confirmed the site's last change; see its log, and start it again")
-        yield from (blame("backup", name, RESTORED) for name in self._members.ahead)
+        yield from (blame("backup", name, RESTORED) for name in self.members.ahead)
         if fault := describe_disk(self._folder, self._error):
             yield blame("disk", "controller", fault)
 
     def refusal(self, sender: Holder, message: Message) -> str:
         """Why a key may not send another message to the controller; empty if the site has nothing against it."""
-        if sender.key not in self._by_key and sender.key in self.removed:
+        if sender.key not in self._by_key and sender.key in self.members.removed:
             return REMOVED
         if not sender.is_trusted:
             return "this key may only ask to join"
@@ -154,7 +144,7 @@ class Registry:
 
     def follow(self, facts: SiteFacts) -> None:
         """Take in the facts and the addresses of this host.  Call it once a second."""
-        hosts = self._members.public_hosts
+        hosts = self.members.public_hosts
         if (facts, hosts) != (self._facts, self._hosts):
             self._due.update(self._followers)
         if facts != self._facts or self._is_incomplete or self._error:
@@ -217,10 +207,10 @@ class Registry:
                 members.ahead[machine.name] = self._confirmed[machine.key]
 
     def _use(self, members: Members) -> None:
-        if replace(members, ahead=self._members.ahead) != self._members:
+        if replace(members, ahead=self.members.ahead) != self.members:
             self._due.update(self._followers)
             self._changed_at_s = time.monotonic()
-        self._members = members
+        self.members = members
         self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
         self._by_key = {member.key: member for member in members.everybody}
         self._hosts = members.public_hosts
@@ -239,7 +229,7 @@ class Registry:
         return seen_from(query.place, source) if source else Place(port=query.place.port)
 
     def _membership(self, machine: Member) -> Membership:
-        members = self._servers if machine.tier == "device" else self._members  # a device hears of no other device
+        members = self._servers if machine.tier == "device" else self.members  # a device hears of no other device
         return replace(members.membership(machine, self._key, has_direct_route=self._facts.has_direct_route), controller_hosts=self._hosts)
 
     def _files(self) -> object:

@@ -253,13 +253,16 @@ def site_key(site: Path) -> OwnKey:
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:
-    """Order the way back: to the release in use if another is on its way, else to the one before.  Raises InvalidRelease, NotStored."""
+    """Order the way back: to the release in use if another is on its way or has failed, else to the one before.
+
+    Raises InvalidRelease and NotStored.
+    """
     folder = ReleaseFolder(site)
     site_key(site)
     with folder.writing():
         state = folder.state()
         coming, mode = folder.coming()
-        if coming and state.view.present:
+        if (coming or state.has_failed) and state.view.present:
             number = coming if mode == "back" else state.view.present
         elif state.earlier:
             number = state.earlier[-1]

@@ -10,11 +10,10 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
-from drlctl.runtime.errors import MissingFile, NotAllowed, NotStored, PeerLost, UnknownModel, WrongContent
+from drlctl.runtime.errors import MissingFile, NotAllowed, PeerLost, UnknownModel, WrongContent
 from drlctl.runtime.messages import (
     CHUNK_BYTES,
     Chunk,
@@ -33,7 +32,7 @@ AGAIN_S = 1.0
 """First wait before the open queries are repeated. It adapts to slow links."""
 QUEUE_S = 0.03
 """The delay that a download may add to its link."""
-SMALLEST_WINDOW_BYTES = 8192
+SMALLEST_WINDOW_BYTES = 4096
 
 
 class DownloadWindow:
@@ -43,20 +42,20 @@ class DownloadWindow:
     """
 
     def __init__(self) -> None:
-        self.num_bytes = float(SMALLEST_WINDOW_BYTES)
+        self.num_bytes = 4.0 * SMALLEST_WINDOW_BYTES
         self._least_s = math.inf
-        self._recent_s: deque[float] = deque(maxlen=4)
+        self._recent_s: deque[float] = deque(maxlen=2)
 
     @property
     def chunk_bytes(self) -> int:
         """The size of the next chunk."""
-        return min(max(SMALLEST_WINDOW_BYTES // 2, int(self.num_bytes / 8)), CHUNK_BYTES)
+        return min(max(SMALLEST_WINDOW_BYTES, int(self.num_bytes / 8)), CHUNK_BYTES)
 
-    def adapt(self, num_bytes: int, round_trip_s: float) -> None:
+    def adapt(self, num_bytes: int, round_trip_s: float, *, was_alone: bool) -> None:
         """A chunk has arrived. In one round trip, the window at most doubles or halves."""
-        self._least_s = min(self._least_s, round_trip_s)
+        self._least_s = round_trip_s if was_alone else min(self._least_s, round_trip_s)  # the route may have become longer
         self._recent_s.append(round_trip_s)
-        room = max(-0.5, 1 - (min(self._recent_s) - self._least_s) / QUEUE_S)
+        room = min(max(-0.5, 1 - (min(self._recent_s) - self._least_s) / QUEUE_S), 1)
         self.num_bytes = min(max(SMALLEST_WINDOW_BYTES, self.num_bytes + room * num_bytes), MAX_ASKED_CHUNKS * CHUNK_BYTES)
 
 
@@ -91,9 +90,8 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
     if not file.num_bytes:
         return b""
     if (data := store.read(file.sha256)) is None:
-        data = _download(session, file, None)
-        with suppress(NotStored):
-            store.keep(file.sha256, data)
+        data = store.unsaved[file.sha256] = _download(session, file, None)
+        store.keep_unsaved()
     return data
 
 
@@ -141,9 +139,10 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
             case Chunk(sha256=file.sha256) as chunk, [tensor] if chunk.offset <= offset < chunk.offset + tensor.nbytes:
                 if chunk.num_bytes != file.num_bytes:
                     raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got one of {chunk.num_bytes}")
+                sent_at_s = asked_at_s.pop(chunk.offset, -math.inf)
+                round_trip_s = min(time.perf_counter() - sent_at_s, ANSWER_S)
+                window.adapt(tensor.nbytes, round_trip_s, was_alone=sent_at_s >= heard_at_s)
                 heard_at_s = time.perf_counter()
-                round_trip_s = heard_at_s - asked_at_s.pop(chunk.offset, -math.inf)
-                window.adapt(tensor.nbytes, round_trip_s)
                 wait_s = min(AGAIN_S + round_trip_s, ANSWER_S)
                 yield offset, tensor.tobytes()[offset - chunk.offset :]
                 offset = chunk.offset + tensor.nbytes

@@ -27,7 +27,7 @@ from drlctl.runtime.files import write_atomically
 
 log = logging.getLogger(__name__)
 
-_NAME = re.compile(r"[0-9a-f]{64}")
+_NAME = re.compile(r"\.?[0-9a-f]{64}")
 LEFT_BEHIND_S = 86400.0
 """Older temporary files are left over from interrupted writes and downloads."""
 
@@ -47,6 +47,8 @@ class ArtifactStore:
         self._max_bytes = max_bytes
         self._clock_ns = clock_ns
         self._held: dict[Hashable, frozenset[str]] = {}
+        self.unsaved: dict[str, bytes] = {}
+        """Small files that wait for room on the disk."""
         self._lock = threading.Lock()
         _remove_temporary_files(directory, clock_ns())
 
@@ -100,6 +102,13 @@ class ArtifactStore:
                 raise NotStored(f"cannot store a file of {len(data)} bytes in {self.directory}: {exc.strerror}") from exc
         self._touch(path)
 
+    def keep_unsaved(self) -> None:
+        """Store those of `unsaved` for which there is room."""
+        for sha256, data in list(self.unsaved.items()):
+            with suppress(NotStored):
+                self.keep(sha256, data)
+                del self.unsaved[sha256]
+
     def beginning(self, sha256: str) -> bytes:
         """What `add_part` has stored of a file. It is not verified."""
         try:
@@ -138,7 +147,7 @@ class ArtifactStore:
         """Evict every file that is not held, to make room on a full disk. Returns whether there was one."""
         with self._lock:
             held = frozenset[str]().union(*self._held.values())
-            victims = [path for _, _, path in self._kept() if path.name not in held]
+            victims = [path for _, _, path in self._kept() if path.name.lstrip(".") not in held]
             for path in victims:
                 _remove(path)
         return bool(victims)
@@ -154,7 +163,7 @@ class ArtifactStore:
         for _, size, path in sorted(kept):
             if excess <= 0:
                 break
-            if path.name not in held:
+            if path.name.lstrip(".") not in held:
                 victims.append(path)
                 excess -= size
         if excess > 0:
@@ -166,7 +175,7 @@ class ArtifactStore:
             path.unlink(missing_ok=True)
 
     def _kept(self) -> Iterator[tuple[int, int, Path]]:
-        """(last use in ns, bytes, path) of each fetched file."""
+        """(last use in ns, bytes, path) of each file, and of each beginning of one."""
         for path in self.directory.iterdir() if os.path.isdir(self.directory) else ():
             if _NAME.fullmatch(path.name):
                 try:

@@ -77,8 +77,8 @@ class Keyring:
             self.own = OwnKey(bytes.fromhex((folder / "own.key").read_text(encoding="ascii")))
         except (OSError, ValueError) as exc:
             raise InvalidConfig(
-                f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from a backup,"
-                " or run `drlctl join` with a token of `drlctl token new`"
+                f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from a backup, or run `drlctl join`"
+                " with a token of `drlctl token new`; `drlctl remove` first frees the name of a lost key"
             ) from exc
         if user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
             log.warning("other users can read the secret key %s: run chmod 600 on it, or replace it", folder / "own.key")

@@ -28,7 +28,7 @@ from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.host.signals import Terminated, stopping_on_signals
 from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.keys.keyring import Keyring, keys_dir
@@ -116,7 +116,9 @@ class NodeLoop:
             self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
             provision = Provision(config)
             self._engines = provision.engines
-            self._releases = stack.enter_context(closing(ReleaseLoader(config, context, provision, policies, wake, configurator)))
+            self._releases = ReleaseLoader(config, context, provision, policies, wake, configurator)
+            stack.push(self._record_stop)
+            stack.callback(self._releases.close)
             equipment = equipment_of(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:
                 config = msgspec.structs.replace(
@@ -178,7 +180,9 @@ class NodeLoop:
 
     def __exit__(self, *exc: object) -> None:
         self._stack.close()
-        if self._num_stops:
+
+    def _record_stop(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._num_stops or isinstance(error, Terminated | KeyboardInterrupt):
             self._releases.record.stop()
 
     def providers(self) -> dict[str, tuple[str, ...]]:
@@ -308,8 +312,7 @@ class NodeLoop:
         self._next_memory_s = at_s + 1.0
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
         self._follow_membership(at_s)
-        if self._releases.record.is_due(at_s):
-            self._releases.submit(events.Tick(at_s=at_s))
+        self._releases.tick(at_s)
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
         self._handle(

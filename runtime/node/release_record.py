@@ -55,15 +55,18 @@ class ReleaseRecord:
         if self._kills(ref):
             raise InvalidRelease(KILLS.format(ref.number))
 
-    def begin_probation(self, ref: ReleaseRef, at_s: float) -> None:
+    def begin_probation(self, ref: ReleaseRef) -> None:
         """The node is about to load a release. Its first one has no probation, because it could not serve without that."""
         deaths = self._content.deaths
         if self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):
             self._end_probation()
             deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
             self._watched = ref.sha256
-            self._passes_at_s = at_s + PROBATION_S
             self._save()
+
+    def end_loading(self, at_s: float) -> None:
+        """The release is loaded, or has failed with an error. The time of its probation begins now."""
+        self._passes_at_s = min(self._passes_at_s, at_s + PROBATION_S)
 
     def is_due(self, at_s: float) -> bool:
         """Whether `update` has something to write."""

@@ -30,8 +30,10 @@ def has_only_ipv6() -> bool:
 
 def own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
     """The addresses of this host's interfaces that are up."""
-    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    return sorted(one.address for name, all_ in psutil.net_if_addrs().items() for one in all_ if name in up and one.family == family)
+    with contextlib.suppress(OSError):  # too many files may be open
+        up = {name for name, state in psutil.net_if_stats().items() if state.isup}
+        return sorted(one.address for name, all_ in psutil.net_if_addrs().items() for one in all_ if name in up and one.family == family)
+    return []
 
 
 def hosts_for_others() -> list[str]:

@@ -8,11 +8,13 @@ router or firewall has dropped are replaced.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import ipaddress
 import itertools
 import logging
 import math
+import secrets
 import socket
 import threading
 from collections import defaultdict
@@ -239,6 +241,9 @@ class Router:
         self.sender: Holder | None = None
         """Who sent the message that `recv` returned last; None without keys."""
         self._last_part: zmq.Frame | None = None
+        if keyring is not None:
+            # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not guess one to which answers still go.
+            ctypes.CDLL(None).srand(secrets.randbits(31))
         with _reserved(address), contextlib.ExitStack() as undo:
             self.handle = self._socket = _socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)

@@ -60,6 +60,7 @@ ONLY_STARTED = (
     "real_models",
     "releases",
     "shops",
+    "site_changes",
     "two_models",
 )
 """These need downloads, other makers' programs or root, and take minutes at any size."""

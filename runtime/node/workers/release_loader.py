@@ -129,6 +129,11 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self._cancelled.clear()
         super().submit(job)
 
+    def tick(self, at_s: float) -> None:
+        """Write what is due, in the thread."""
+        if self.record.is_due(at_s) or self._store.unsaved:
+            self.submit(Tick(at_s=at_s))
+
     def cancel(self) -> None:
         """Let the download of the last LoadRelease fail."""
         self._cancelled.set()
@@ -189,12 +194,15 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, Tick):
+            self._store.keep_unsaved()
             self.record.update(job.at_s)
             return None
         if isinstance(job, KeepRelease):
+            if job.restarts:
+                self.record.begin_probation(job.ref)
             self._keep(job.ref)
             if job.restarts and self._configurator is not None:
-                if not self.record.is_saved:
+                if not self.record.is_saved or self._store.unsaved:
                     return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)
                 self._configurator.restart()
             return None
@@ -219,6 +227,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             raise
         except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
             return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
+        finally:
+            self.record.end_loading(time.perf_counter())
 
     def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
         self.record.check(ref)
@@ -239,8 +249,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if session is not None:  # a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
                 fetch_parts(session, file, self._store)
-        if needs_restart or any(f"{model.model}@{model.version}" not in self._provision.engines for model in models):
-            self.record.begin_probation(ref, time.perf_counter())
+        has_new_model = any(f"{model.model}@{model.version}" not in self._provision.engines for model in models)
+        if has_new_model or any(policy.chooser for policy in release.policies.values()):
+            self.record.begin_probation(ref)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
             self._measure_power(prepared[0][1])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-FIRST_PATIENCE_S, PATIENCE_S = 2.0, 5.0
-"""The wait for a cloud that has worked, and for a new connection."""
+FIRST_PATIENCE_S, LONGEST_PATIENCE_S = 3.0, 15.0
+"""The wait for an address grows with each one that fails, because a handshake over a slow link takes long."""
 
 
 class CloudChoice:
@@ -11,7 +11,8 @@ class CloudChoice:
 
     def __init__(self) -> None:
         self._address = self._preferred = ""
-        self._leave_at_s = 0.0
+        self._since_s = 0.0
+        self._patience_s = FIRST_PATIENCE_S
 
     def choose(self, addresses: tuple[str, ...], works: bool, at_s: float) -> str:
         """One of the addresses of all clouds; empty without any. If the site prefers another one now, all edges change to that."""
@@ -19,10 +20,12 @@ class CloudChoice:
             return ""
         if addresses[0] != self._preferred or self._address not in addresses:
             self._address = self._preferred = addresses[0]
-            self._leave_at_s = at_s + PATIENCE_S
         elif works:
-            self._leave_at_s = at_s + FIRST_PATIENCE_S
-        elif at_s >= self._leave_at_s:
+            self._patience_s = FIRST_PATIENCE_S
+        elif at_s - self._since_s < self._patience_s:
+            return self._address
+        else:
             self._address = addresses[(addresses.index(self._address) + 1) % len(addresses)]
-            self._leave_at_s = at_s + PATIENCE_S
+            self._patience_s = min(self._patience_s + 1, LONGEST_PATIENCE_S)
+        self._since_s = at_s
         return self._address

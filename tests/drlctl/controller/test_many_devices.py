@@ -9,12 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import many_devices
-from drlctl.controller import roster
 from drlctl.controller.history import FairLog
 from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.snapshot import SHOWN_DEVICES, snapshot
-from drlctl.controller.roster import Roster, Sender
+from drlctl.controller.roster import Sender
 from drlctl.controller.summary import with_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import status_of
@@ -62,7 +61,7 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
 def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(roster, "MAX_DEVICES", 2)
+    monkeypatch.setattr("drlctl.controller.supervisor.MAX_DEVICES", 2)
     metrics = Metrics(lambda: True)
     supervisor = Supervisor(released(rule_bundle()), metrics)
     hear(supervisor, range(5), EMPTY, 0.0)
@@ -83,13 +82,6 @@ def test_a_controller_that_is_behind_says_so_and_leaves_nothing_out() -> None:
     assert len(supervisor.devices) == supervisor.view.num_nodes == 2
     supervisor.tick(2 * MAX_LAG_S, lag_s=2 * MAX_LAG_S)
     assert not supervisor.devices
-
-
-def test_a_device_gets_its_name_back_when_its_old_connection_is_forgotten() -> None:
-    devices = Roster()
-    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"old", b"new", b"new")] == ["d", "d (2)", "d (2)"]
-    devices.drop(Sender(b"old").device_id)
-    assert [devices.hear(Sender(connection), EMPTY, 0.0).name for connection in (b"new", b"other")] == ["d", "d (2)"]
 
 
 def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:

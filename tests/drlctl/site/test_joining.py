@@ -115,7 +115,11 @@ def test_the_record_decides_the_tier_and_names_stay_different(site: Site) -> Non
     token = replace(site.token(uses=3), tier="edge")
     for name in ("pi", "pi", "controller"):
         site.join(token, name)
-    assert [(one.name, one.tier) for one in site.registry.machines] == [("pi", "device"), ("pi-2", "device"), ("controller-2", "device")]
+    assert [(one.name, one.tier) for one in site.registry.members.machines] == [
+        ("pi", "device"),
+        ("pi-2", "device"),
+        ("controller-2", "device"),
+    ]
 
 
 def test_each_token_that_does_not_work_has_its_reason(site: Site) -> None:
@@ -125,7 +129,7 @@ def test_each_token_that_does_not_work_has_its_reason(site: Site) -> None:
     assert "was revoked" in reason(site.join(revoked, "pi"))
     assert "expired at" in reason(site.join(site.token(valid_s=0), "pi"))
     assert "does not know this token" in reason(site.join(TOKEN, "pi"))
-    assert site.registry.machines == []
+    assert site.registry.members.machines == []
 
 
 def test_a_token_that_expired_long_ago_leaves_the_keyring(site: Site) -> None:
@@ -261,7 +265,7 @@ def test_names_and_hosts_are_checked() -> None:
 def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
     site.join(site.token("client"), "ada")
     assert peers(site.start("box", "edge")) == {"ada": ("client",)}
-    assert [machine.name for machine in site.registry.machines] == ["box"]
+    assert [machine.name for machine in site.registry.members.machines] == ["box"]
     with changing_members(site.folder) as members:
         members.remove("ada")
     assert peers(dict(site.registry.changes())[b"box"]) == {}

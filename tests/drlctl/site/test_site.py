@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import socket
 import subprocess
 import sys
@@ -13,11 +14,14 @@ from pathlib import Path
 import pytest
 
 from drlctl.client.client import Client
+from drlctl.operate.founding import new_token
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.keys.identity import OwnKey, new_seed
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, port_of
 from drlctl.site.machine import join, own_key
+from drlctl.site.members import read_members
+from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import Token
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 
@@ -157,3 +161,40 @@ def test_a_device_of_a_site_takes_the_direct_route_to_the_cloud(tmp_path: Path) 
         until(lambda: ("box", "does not answer") in routes(), LIMIT_S)
         assert computes(client, "fp32 x2 d2-e2")
         assert "refused" not in (cloud / "log").read_text()
+
+
+@pytest.mark.timed
+@pytest.mark.usefixtures("digits_model")
+def test_a_copied_image_joins_and_outlasts_a_cloud_and_the_controllers_address(tmp_path: Path) -> None:
+    first = tmp_path / "first"
+    address, controller, edge = free_address(), free_address(), free_address()
+    own = ("--listen", controller, "--node-listen", edge, "--http", "127.0.0.1:0", "--address", "127.0.0.1", "--address", "127.0.0.3")
+    with contextlib.ExitStack() as stack:
+
+        def start(name: str, *arguments: str) -> subprocess.Popen[str]:
+            process = stack.enter_context(running(tmp_path / name, *arguments))
+            assert process.stdout.readline(), (tmp_path / name / "log").read_text()
+            return process
+
+        init = start("first", "init", "digits-cnn", *own)
+        tokens = {tier: new_token(first / "site", tier, 600, 2)[0] for tier in ("device", "cloud")}
+        image = ("join", tokens["device"], "--image", "--name", "pi", "--listen", address, "--http", "")
+        assert run_cli(*image, env=environment(tmp_path / "card")).returncode == 0
+        shutil.copytree(tmp_path / "card", tmp_path / "copy")
+        start("card", "join", "--listen", free_address()).kill()
+        start("copy", "join")
+        assert [one.name for one in read_members(first / "site").machines[1:]] == ["pi", "pi-2"]
+        assert not (tmp_path / "copy/machine/first-boot.json").exists()
+
+        client = stack.enter_context(Client(address))
+        clouds = [start(name, "join", tokens["cloud"], "--listen", free_address()) for name in ("one", "two")]
+        until(lambda: computes(client, "fp32 x2 d2-e5"), LIMIT_S)
+        clouds[0].kill()
+        clouds[0].wait()
+        until(lambda: computes(client, "fp32 x2 d2-e5"), LIMIT_S)
+
+        init.terminate()
+        init.wait()
+        start("first", "init", "--listen", controller.replace("0.0.1:", "0.0.3:"), "--node-listen", edge.replace("0.0.1:", "0.0.3:"))
+        until(lambda: computes(client, "fp32 x2 d2-e5"), 2 * LIMIT_S)
+        until(lambda: ReleaseFolder(first / "site").state().view.num_nodes == 3, 2 * LIMIT_S)

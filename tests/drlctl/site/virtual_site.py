@@ -193,7 +193,8 @@ class VirtualMachine:
         self._record = ReleaseRecord(self.folder / "release.json")
         self._releases = Releases(HeldRelease(self._record.last, {}), lambda _: None)
         if self._record.last is not None:
-            self._record.begin_probation(self._record.last, self.site.now_s)
+            self._record.begin_probation(self._record.last)
+            self._record.end_loading(self.site.now_s)
 
     def disconnect(self) -> None:
         """The messages on their way are lost."""
@@ -253,7 +254,8 @@ class VirtualMachine:
         except InvalidRelease as exc:
             error = str(exc)
         if not error:
-            self._record.begin_probation(job.ref, self.site.now_s)
+            self._record.begin_probation(job.ref)
+            self._record.end_loading(self.site.now_s)
             if self.site.victims[job.ref.sha256] == self.name:
                 self.start()
                 return

@@ -29,6 +29,7 @@ class Source:
 
     num_chunks: float = math.inf
     bytes_per_s: float = 1e9
+    longer_from_s: float = math.inf
     loss: float = 0.0
     asked: list[int] = field(default_factory=list)
     waits_s: list[float] = field(default_factory=list)
@@ -48,7 +49,7 @@ class Source:
         self._free_at_s = max(self._free_at_s, self.now_s) + query.max_bytes / self.bytes_per_s
         self.waits_s.append(self._free_at_s - self.now_s)
         if self._draw.random() >= self.loss:
-            self._arriving.append((self._free_at_s + 0.1, query))
+            self._arriving.append((self._free_at_s + (0.2 if self.now_s > self.longer_from_s else 0.1), query))
 
     def receive(self, timeout_s: float) -> tuple[Chunk, list[np.ndarray]] | None:
         if not self._arriving or self._arriving[0][0] > self.now_s + timeout_s:
@@ -70,7 +71,7 @@ def test_another_process_goes_on_where_a_download_broke(tmp_path: Path, is_damag
     assert [path.name for path in tmp_path.iterdir()] == [FILE.sha256]
 
 
-@pytest.mark.parametrize(("mbit", "least_mbit", "longest_wait_s"), [(0.05, 0.045, 1.4), (1, 0.9, 0.3), (10, 8, 0.1), (100, 35, 0.06)])
+@pytest.mark.parametrize(("mbit", "least_mbit", "longest_wait_s"), [(0.05, 0.045, 2.6), (1, 0.9, 0.3), (10, 8, 0.1), (100, 35, 0.06)])
 def test_a_download_fills_a_long_link_but_not_its_buffer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mbit: float, least_mbit: float, longest_wait_s: float
 ) -> None:
@@ -98,3 +99,19 @@ def test_a_file_that_the_controller_lacks_is_an_error(tmp_path: Path) -> None:
     source.receive = lambda timeout_s: (NotHere(sha256=FILE.sha256), [])
     with pytest.raises(UnknownModel, match="missing or damaged on the controller"):
         fetch_file(source, FILE, ArtifactStore(tmp_path, len(DATA)))
+
+
+def test_a_download_recovers_when_the_route_becomes_longer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = Source(longer_from_s=0.3)
+    monkeypatch.setattr("drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s))
+    fetch_small(source, FILE, ArtifactStore(tmp_path, 0))
+    assert source.now_s < 6
+
+
+def test_a_small_file_is_stored_when_there_is_room_again(tmp_path: Path) -> None:
+    (tmp_path / "store").touch()
+    store = ArtifactStore(tmp_path / "store", len(DATA))
+    fetch_small(Source(), FILE, store)
+    (tmp_path / "store").unlink()
+    store.keep_unsaved()
+    assert (store.read(FILE.sha256) == DATA, store.unsaved) == (True, {})

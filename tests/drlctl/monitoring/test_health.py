@@ -1,0 +1,102 @@
+"""The rules of a site's health, with counts and times that can be followed by hand."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.controller.metrics import Metrics
+from drlctl.controller.page.snapshot import snapshot
+from drlctl.controller.roster import Sender
+from drlctl.controller.starts import RESTARTS_S, Starts
+from drlctl.controller.summary import with_devices
+from drlctl.controller.supervisor import STUCK_S
+from drlctl.operate.status import status_of
+from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
+from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.messages.releases import KILLS
+from drlctl.runtime.messages.route_map import IN_USE, RouteReport
+from drlctl.runtime.protocol.reports.recent_faults import LONGEST_S, RecentFaults
+from tests.drlctl.controller.test_many_devices import EMPTY, OWN
+from tests.drlctl.controller.test_rollouts import hear, number_of, started, version
+
+
+@pytest.mark.parametrize(
+    ("tier", "counts", "in_time", "kinds"),
+    [
+        ("device", {"results": 95, "failed_deadline": 5}, None, []),
+        ("device", {"results": 94, "failed_deadline": 3, "failed_overload": 3}, None, ["requests"]),
+        ("device", {"results": 90, "failed_deadline": 10}, 0.8, []),
+        ("device", {"failed_internal": 2}, None, []),
+        ("device", {"results": 100, "decided_again": 21}, None, ["fallback"]),
+        ("edge", {"failed_overload": 100}, None, []),
+        ("edge", {"failed_internal": 3}, None, ["requests"]),
+    ],
+)
+def test_outcomes_are_judged(tier: Tier, counts: dict[str, int], in_time: float | None, kinds: list[str]) -> None:
+    assert list(RecentFaults(tier).find(Counter(counts), in_time, 0.0)) == kinds
+
+
+@pytest.mark.parametrize(("num_results", "ends_at_s"), [(20, 60.0), (19, LONGEST_S)])
+def test_failures_count_until_enough_requests_have_followed(num_results: int, ends_at_s: float) -> None:
+    faults = RecentFaults("device")
+    faults.find(Counter(failed_deadline=3), None, 0.0)
+    later = Counter(failed_deadline=3, results=num_results)
+    assert [bool(faults.find(later, None, at_s)) for at_s in (1.0, ends_at_s - 1, ends_at_s)] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("reports", "kinds"), [("a1 b1 c1", []), ("a1 b1 c1 d1", ["restarts"]), ("a1 b2 c3 d4", []), ("a1 b1 a1", []), ("a1 b1 b1 a1", ["key"])]
+)
+def test_restarts_and_copies_are_told_apart(reports: str, kinds: list[str]) -> None:
+    """Every 3 s, the process with this letter reports the release with this number."""
+    starts = Starts()
+    for index, (instance, number) in enumerate(reports.split()):
+        starts.hear(NodeReport(name="a", tier="edge", release=ReleaseView(present=int(number)), condition=Condition(instance)), 3 * index)
+    assert [problem.kind for problem in starts.find_problems("a", 10.0)] == kinds
+    assert not list(starts.find_problems("a", 10 + RESTARTS_S))
+
+
+def test_status_page_and_metrics_have_the_same_problems() -> None:
+    supervisor = started(present := version("a"))
+    now_s = time.monotonic()
+    hear(supervisor, now_s, edge=present, edge2=present)
+    report = replace(EMPTY, release=ReleaseView(present=number_of(present)), routes=(RouteReport(edge="edge", state=IN_USE),))
+    supervisor.read(Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s)
+    texts = status_of({"controller": with_devices(OWN, supervisor, now_s)}).problems
+    assert [text.partition(";")[0] for text in texts] == ["d fails", "edge2 is reached by no device"]
+    assert tuple(problem.text for problem in snapshot(supervisor).problems) == texts
+    metrics = Metrics(lambda: True)
+    metrics.set_problems(supervisor.find_problems(now_s))
+    assert b'drlctl_problems{kind="requests"} 1.0' in metrics.exposition()
+
+
+def test_a_stuck_release_names_the_node() -> None:
+    supervisor = started(old := version("old"))
+    hear(supervisor, 0.0, edge=old)
+    supervisor.offer(version("new"), "direct")
+    assert not supervisor.find_problems(STUCK_S)
+    assert "it waits for edge" in supervisor.find_problems(STUCK_S + 1)[0].text
+
+
+@pytest.mark.parametrize(
+    ("killed", "has_new_limits", "goes_back"), [("edge", False, True), ("a b", False, True), ("a", False, False), ("edge", True, False)]
+)
+def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, has_new_limits: bool, goes_back: bool) -> None:
+    supervisor = started(old := version("old"))
+    supervisor.offer(new := version("new"), "direct")
+    if has_new_limits:
+        new.limits = (0.5, *old.limits[1:])
+    hear(supervisor, 0.0, edge=new, a=new, b=new, c=new)
+    view = ReleaseView(present=number_of(old), error=KILLS.format(number_of(new)))
+    for name in killed.split():
+        if name == "edge":
+            supervisor.read_node(Sender(b"edge"), NodeReport(name=name, tier="edge", release=view), 1.0)
+        else:
+            supervisor.read(Sender(name.encode()), replace(EMPTY, name=name, release=view), 1.0)
+    supervisor.tick(1.0)
+    assert supervisor.loaded is (old if goes_back else new)
+    assert view.error in supervisor.find_problems(1.0)[0].text

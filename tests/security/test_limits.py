@@ -1,0 +1,115 @@
+"""The limits of listeners, logs and memory."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import socket
+from contextlib import ExitStack, closing
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from starlette.responses import Response
+
+from drlctl.controller.daemon import STRANGER_BYTES
+from drlctl.fronts.frigate.server import MAX_OPEN_BYTES
+from drlctl.fronts.http.api import MAX_HELD_BYTES
+from drlctl.monitoring import http_server
+from drlctl.monitoring.http_status import HttpStatus
+from drlctl.runtime.host.logs import MAX_NOTES, MAX_WARNINGS, LineBudget
+from drlctl.runtime.inference import sessions
+from drlctl.runtime.keys.keyring import Keyring, make_keys
+from drlctl.runtime.transport import guard
+from drlctl.runtime.transport.sockets import Context
+from drlctl.runtime.transport.tcp import Traffic
+from tests.drlctl.monitoring.test_http_status import TOKEN, Healthy, code_of, connect, make_request, read_all
+from tests.security.test_promises import read_units
+
+
+def mib(num_bytes: int) -> str:
+    return f"{num_bytes / 2**20:g} MiB"
+
+
+def test_the_page_has_the_numbers_of_the_code() -> None:
+    """Other tests check these limits with smaller numbers."""
+    node_bytes = inspect.signature(Context.router).parameters["stranger_bytes"].default
+    phrases = [
+        f"files | {guard.MAX_STRANGERS:,} connections, {mib(STRANGER_BYTES)} of traffic",
+        f"| {mib(guard.BUDGET_BYTES)} of unfinished, unread and unsent messages, and {mib(guard.KEY_BYTES)} for each key",
+        f"protocol | {guard.MAX_STRANGERS:,} connections, {mib(node_bytes)} of traffic",
+        f"also {mib(MAX_OPEN_BYTES)} of requests",
+        f"| {http_server.MAX_CONNECTIONS} connections, or {http_server.MAX_CONNECTIONS // 4} if",
+        f"| {http_server.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies, {mib(http_server.MAX_UNSENT_BYTES)} of",
+        f"at most {http_server.MAX_HEADERS} headers with {http_server.MAX_HEADER_BYTES >> 10} KiB",
+        f"more than {http_server.MAX_PIPELINED} requests",
+        f"at most {MAX_WARNINGS} warnings",
+        f"and {MAX_NOTES:,} other lines",
+        f"every {1000 * guard.CHECK_S:g} ms, and every {1000 * guard.TRUSTED_CHECK_S:g} ms",
+    ]
+    page = " ".join(read_units())
+    assert [phrase for phrase in phrases if phrase not in page] == []
+
+
+def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "traffic", lambda _: Traffic())
+    monkeypatch.setattr(guard, "find_peer", lambda *_: ("", 0))
+    make_keys(tmp_path)
+    keyring = Keyring(tmp_path)
+    watching = guard.ConnectionGuard(1, keyring, 0)
+    watching.opened(1000)
+    watching.accounts[b"peer"] = guard.PeerAccount(1000, keyring.own.curve_public)
+    watching.check()
+    assert watching.pause_s == guard.TRUSTED_CHECK_S
+    watching.opened(1001)
+    assert watching.pause_s == guard.CHECK_S
+
+
+def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 8)
+    trusted: set[object] = set()
+    with http_server._Listener("127.0.0.1", 0, (), trusted) as listener, ExitStack() as stack:
+        for is_trusted in [True] * 8 + [False] * 8:
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+            connection, client = listener.accept()
+            stack.enter_context(connection)
+            if is_trusted:
+                trusted.add(client)
+        assert [client in trusted for client in listener._accepted.values()] == [True] * 6 + [False] * 2
+
+
+def test_a_strangers_body_is_thrown_away() -> None:
+    """The refusal comes before the body."""
+    api = Mock()
+    with closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, api=api)) as pages, connect(pages) as connection:
+        connection.sendall(b"POST /v2/models/net/infer HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n")
+        assert connection.recv(100).startswith(b"HTTP/1.1 401")
+        connection.sendall(bytes(1_000_000) + make_request("/livez", "Connection: close"))
+        assert read_all(connection).endswith(b"ok\n")
+    api.assert_not_called()
+
+
+def test_a_connection_ends_if_it_sends_more_and_does_not_read() -> None:
+    body = bytes(20_000_000)
+    with closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/large": lambda _: Response(body)})) as pages, connect(pages) as deaf:
+        deaf.sendall(make_request("/large"))
+        deaf.recv(1)
+        deaf.sendall(make_request("/livez", "Connection: close"))
+        assert code_of(f"{pages.address}/livez") == 200  # so the server has seen the request before this one
+        assert len(read_all(deaf)) < len(body)
+
+
+def test_lines_below_warnings_are_limited_too() -> None:
+    budget = LineBudget()
+    records = [logging.makeLogRecord({"levelno": logging.INFO, "created": 0.0}) for _ in range(MAX_NOTES + 5)]
+    written = list(filter(budget.filter, records))
+    assert len(written) == MAX_NOTES
+    assert "left_out" in written[-1].details
+
+
+def test_models_get_three_quarters_of_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "ort", Mock())
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=4000))
+    sessions._limit_shared_memory.__wrapped__()
+    assert sessions.ort.OrtArenaCfg.call_args.args[0]["max_mem"] == 3000
