@@ -7,8 +7,9 @@ import itertools
 import pytest
 
 from drlctl.controller.history import FairLog
-from drlctl.controller.roster import MAX_DEVICES, Sender
+from drlctl.controller.roster import Sender
 from drlctl.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
+from drlctl.controller.supervisor import MAX_DEVICES
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
 from tests.drlctl.world import World, device_of, digest_of, released, rule_bundle, supervised

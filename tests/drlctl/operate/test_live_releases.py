@@ -303,6 +303,7 @@ def test_a_changed_release_is_refused(site: Path) -> None:
     signers = Keyring(site / "keys").signers()
     assert ReleaseFolder(site).read(1, signers).release.number == 1
     path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
+    (site / "releases/1.spare").unlink()
     with pytest.raises(InvalidRelease, match="was changed"):
         ReleaseFolder(site).read(1, signers)
 

@@ -46,7 +46,7 @@ def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, 
     listen = f"tcp://0.0.0.0:{find_free_port()}"
     with daemon(site) as controller, run_joined(controller, "device", "--listen", listen) as device, use_home(tmp_path / "laptop"):
         joined = run("join", make_token("client"), "--name", "ada")
-        assert (joined.exit_code, "you are the client ada" in joined.stderr) == (0, True), joined.output
+        assert (joined.exit_code, "as client with the name ada" in joined.stderr) == (0, True), joined.output
         assert "runs no node" in run("join", "--http", "127.0.0.1:0").stderr
         assert "drlctl remove ada" in " ".join(run("join", make_token("trainer")).stderr.split())
         assert "ada" in [row["used_by"] for row in json.loads(run("token", "list", "--site", site, "--json").stdout)]
