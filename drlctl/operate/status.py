@@ -27,8 +27,8 @@ class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A process without a usable answer."""
 
     reason: str
-    is_other_version: bool = False
-    """Whether it runs, but this version of drlctl cannot talk to it."""
+    is_refused: bool = False
+    """Whether it runs, but refuses this key or this version of drlctl."""
 
 
 class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,14 +86,16 @@ class Questions:
             try:
                 message = from_frames(frames, MAX_LIST_BYTES)[0]
             except OtherVersion as exc:
-                return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_other_version=True)
+                return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_refused=True)
             except MalformedMessage as exc:
                 return Silent(reason=f"{self._addresses[name]} answers nonsense: {exc}")
             if getattr(message, "request_id", None) != request_id:
                 continue  # it is late
             if isinstance(message, StatusReport | ControllerReport):
                 return message
-            return Silent(reason=f"{self._addresses[name]}: {message.message}" if isinstance(message, Refused) else "it is no node")
+            if isinstance(message, Refused):
+                return Silent(reason=f"{name} refuses the question: {message.message}", is_refused=True)
+            return Silent(reason="it is no node")
         return None
 
 
@@ -114,8 +116,8 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
 
 
 def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) -> Iterator[Problem]:
-    if isinstance(report, Silent) and report.is_other_version:
-        yield Problem("upgrade", name, report.reason)
+    if isinstance(report, Silent) and report.is_refused:
+        yield Problem("down", name, report.reason)
     elif isinstance(report, Silent):
         yield blame("down", name, f"is DOWN: {report.reason}; start it, or see its log")
     elif report.stopping:

@@ -141,7 +141,7 @@ def _nodes(status: SystemStatus) -> Grid:
     rows = [_group_row(label_of(names), [nodes[name] for name in names]) for names in groups]
     rows += [_node_row(tier, seen, None, False) for tier, seen in _told(status).items()]
     silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
-    rows += [(name, "REFUSED" if report.is_other_version else "DOWN", *["-"] * 5) for name, report in silent.items()]
+    rows += [(name, "REFUSED" if report.is_refused else "DOWN", *["-"] * 5) for name, report in silent.items()]
     return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
 
 
