@@ -218,7 +218,7 @@ class Steps:
         print(
             f"{title:<34}{took_s:5.1f} s{num_reports / took_s:11.0f}{cpu_s / took_s:7.2f}{cpu_s / num_reports * 1e6:12.0f} us"
             f"{self._process.memory_info().rss / 1e6:6.0f} MB{self.metrics.get('drlctl_devices', 0):10.0f}"
-            f"{self.metrics.get('drlctl_unfollowed_total time', 0):8.0f}",
+            f"{self.metrics.get('drlctl_problems limit', 0):8.0f}",
             flush=True,
         )
         if took_s > LIMIT_S:
@@ -274,7 +274,7 @@ def main() -> None:
 
 def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[RolloutMode], int], stay_s: float) -> None:
     """Each step ends when the controller's metrics, or the devices, show that it has reached all."""
-    print(f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'late s':>8}")
+    print(f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'limits':>8}")
     steps.run(
         "all connect and fetch the policy",
         lambda _: steps.metrics["drlctl_devices"] == len(devices) and all(device.release.present for device in devices),

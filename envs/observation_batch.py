@@ -65,8 +65,6 @@ RAW_FIELDS = (
 
 ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
-TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
-"""The rows of `Observation.trends`."""
 OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
 """The rows of `RawState.contention`: the jobs of other devices on edge, wan and cloud, those devices, and this one's requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
@@ -266,7 +264,7 @@ def _values(observation: Observation) -> tuple[float, ...]:
 
 
 def trend_rows(trends: Trends) -> tuple[float, ...]:
-    """The rows TREND_ROWS."""
+    """The rows of `Observation.trends`."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
 
 

@@ -21,8 +21,6 @@ from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 
-__all__ = ["HEURISTICS", "HeuristicFactory"]
-
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
 """Makes a policy from the cost models of all valid decisions, and of the catalogue, the learned policy's candidates."""
 

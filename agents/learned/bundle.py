@@ -21,7 +21,7 @@ from safetensors.numpy import load as parse_tensors
 from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
-from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
+from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
@@ -106,11 +106,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     files: BundleFiles | None = None
     """As they were read or written; None for a bundle that has been neither."""
-
-    @property
-    def weights(self) -> Weights:
-        """The scorer of requests, from which another training can start."""
-        return Weights(self.manifest.network, self.arrays)
 
     @property
     def is_rule(self) -> bool:

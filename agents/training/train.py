@@ -47,8 +47,6 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress, silent
 
-__all__ = ["CurvePoint", "TrainResult", "train"]
-
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
 NUM_EVALUATIONS = 10
@@ -104,7 +102,7 @@ def train(
     has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
     give the same network.  The share `training.varied_share` of the training and of that comparison has other links and loads.
     Under goals, rewards and scores include the prices of `fix_prices`.
-    `start`: the first weights of the policy for requests, such as `Bundle.weights`; they may be from another catalogue, and their width and
+    `start`: the first weights of the policy for requests; they may be from another catalogue, and their width and
     activation replace those of `config`.  By default `config.network.start` decides.
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you

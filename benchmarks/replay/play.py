@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from numpy.typing import ArrayLike
 
 from benchmarks.replay.measures import MEASURES
 from benchmarks.replay.settings import FILE_NAME, DecisionConfig, Experiment, Folder
@@ -18,7 +19,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import changed
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.results.columns import Results, one_episode
+from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, unknown_name
@@ -279,3 +280,9 @@ class _Stage:
         blocks = [f"{tier} {first}-{last}" for tier, first, last in parts if first <= last]
         variant = [f"variant {decision.variant}"] if len(profile.variants) > 1 else []
         return ", ".join([*blocks, *variant, *(["early exits"] if decision.early_exit else [])])
+
+
+def one_episode(columns: Mapping[str, ArrayLike]) -> Results:
+    """The results of a study that has no records: each column has a value for each request, [R].  All costs are 0."""
+    arrays = {name: np.asarray(values, dtype=np.float64)[None, None] for name, values in columns.items()}
+    return Results(seeds=(0,), columns={"cost": np.zeros_like(next(iter(arrays.values()))), **arrays})

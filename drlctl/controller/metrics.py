@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, Summary, generate_latest
 
-from drlctl.controller.limits import Limits
 from drlctl.monitoring.health import group_problems
 from drlctl.runtime.messages import PARTS, Drift, Reason
 from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES, GoalSummary
@@ -73,7 +72,6 @@ class Metrics:
         self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
         self._problems = Gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",), registry=self.registry)
         self._goals = Gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"), registry=self.registry)
-        self.limits = Limits(self.registry)
         tested = "Releases: kept or rolled back after their trial, or refused untested"
         candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}

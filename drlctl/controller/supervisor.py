@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from drlctl.controller.candidate import Candidate, LoadedRelease
 from drlctl.controller.history import DecisionBasis, History
 from drlctl.controller.holdings import Holdings
+from drlctl.controller.limits import NOT_FOLLOWED, REASONS, TOLD_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
@@ -81,7 +82,8 @@ class Supervisor:
         self.devices: dict[str, ReportingDevice] = {}
         """By `Sender.device_id`."""
         self.history = History()
-        self.limits = metrics.limits
+        self.limited_at_s = dict.fromkeys(REASONS, -math.inf)
+        """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
         self._has_failed = False
@@ -132,7 +134,9 @@ class Supervisor:
     def find_problems(self, at_s: float) -> list[Problem]:
         """All problems of the site.  Any thread may call it."""
         problems = [*self.outer_problems, *self.holdings.find_problems(at_s)]
-        problems += [Problem("limit", "controller", sentence) for sentence in self.limits.sentences(at_s)]
+        for limit, reason in REASONS.items():
+            if at_s - self.limited_at_s[limit] < TOLD_S:
+                problems.append(Problem("limit", "controller", f"{NOT_FOLLOWED}: {reason}"))
         if (candidate := self._candidate) is not None and at_s - self._offered_at_s > STUCK_S and candidate.is_waiting:
             problems.append(Problem("release", "controller", f"{self._progress(candidate)}; check them, or run `drlctl rollback`"))
         elif self._has_failed:
@@ -179,7 +183,7 @@ class Supervisor:
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
         if sender.device_id not in self.devices and len(self.devices) >= MAX_DEVICES:
-            self.limits.reach("devices", at_s)
+            self.limited_at_s["devices"] = at_s
             return
         device = self.devices[sender.device_id] = ReportingDevice(sender.bound_name or report.name, sender, report, at_s)
         node = NodeReport(name=device.name, tier="device", release=report.release, condition=report.condition)
@@ -197,13 +201,13 @@ class Supervisor:
     def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
         node_id = sender.device_id if sender.bound_name else report.name
         if not self.holdings.read(node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
-            self.limits.reach("devices", at_s)
+            self.limited_at_s["devices"] = at_s
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
         """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
         self._now_s = at_s
         if lag_s > SILENT_S:
-            self.limits.reach("time", at_s)
+            self.limited_at_s["time"] = at_s
         read_until_s = at_s - min(lag_s, MAX_LAG_S)
         self.holdings.tick(read_until_s)
         if self._candidate is not None:

@@ -221,13 +221,6 @@ NODE_METRICS = (
         lambda report: [(labels, 1) for labels in report.policy.digests.items()] if report.policy is not None else (),
     ),
     NodeMetric(
-        "drlctl_device_controller_up",
-        "gauge",
-        "Device with a controller only: 1 while it reaches that controller",
-        {},
-        lambda report: _one(report.policy.controller != "unreachable") if report.policy and report.policy.controller != "none" else (),
-    ),
-    NodeMetric(
         "drlctl_device_drift_ratio",
         "gauge",
         "Device only: measured time over the time that a model's policy expects",

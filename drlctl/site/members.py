@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import secrets
-import shutil
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -22,7 +21,7 @@ from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerP
 from drlctl.runtime.messages.site import Member, MemberKind
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import from_this_host, host_of, is_wildcard
-from drlctl.site.folder import LEAST_FREE_BYTES
+from drlctl.site.folder import describe_disk
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
@@ -270,7 +269,7 @@ def changing_members(folder: Path) -> Iterator[Members]:
         if replace(members, ahead=before.ahead) != before:  # else any device could make all others write their disks
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
-            if shutil.disk_usage(folder).free < LEAST_FREE_BYTES and path.read_bytes() == encode_json(before):
+            if members.removed != before.removed and describe_disk(folder, "") and path.read_bytes() == encode_json(before):
                 spare_of(path).unlink(missing_ok=True)  # its room takes the change
             write_json(path, members)
         with contextlib.suppress(OSError):  # the controller works without these copies

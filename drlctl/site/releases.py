@@ -19,7 +19,6 @@ from typing import Literal
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle
 from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest, read_stored
 from drlctl.runtime.artifacts.release import (
@@ -119,10 +118,6 @@ class ReleaseFolder:
             raise InvalidRelease(unknown_name("model of the site", model, list(release.policies)))
         released = release.policies[model]
         return open_policy(released.chooser, [self._content(file) for file in released.files])
-
-    def bundle(self, release: Release, model: str) -> Bundle:
-        """The bundle of that policy.  Raises InvalidRelease and InvalidBundle."""
-        return self.policy(release, model).bundle
 
     def manifest(self, model: ReleasedModel) -> Manifest:
         """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""

@@ -58,7 +58,7 @@ def decisions_digest(decisions: Sequence[Decision]) -> str:
     return hashlib.sha256(msgspec.json.encode(tuple(decisions))).hexdigest()
 
 
-def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000, seed: int = 0) -> CostModel:
+def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
     """The cost model of at most `limit` of the decisions, in their order.  The same arguments give the same catalogue.
 
     The catalogue always contains those of `always_included`.  Raises InvalidInput if `limit` is smaller than their number.
@@ -66,13 +66,13 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
     always = always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
         raise InvalidInput(f"a catalogue of this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
-    return cost_model_all.restrict(_chosen(cost_model_all, limit, samples, seed))
+    return cost_model_all.restrict(_chosen(cost_model_all, limit, samples))
 
 
 @functools.lru_cache(maxsize=16)
-def _chosen(cost_model: CostModel, limit: int, samples: int, seed: int) -> tuple[Decision, ...]:
+def _chosen(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
     """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
-    indices = _cover(_relative_costs(cost_model, samples, seed), always_included(cost_model), limit)
+    indices = _cover(_relative_costs(cost_model, samples, seed=0), always_included(cost_model), limit)
     return tuple(cost_model.decisions[index] for index in indices)
 
 

@@ -5,11 +5,10 @@ An arm is a policy, or one setting of a study.  A comparison is a mapping from t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 import numpy as np
-from numpy.typing import ArrayLike
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM, used_memory_bytes
 from drlctl.envs.observation_batch import FloatArray
@@ -109,12 +108,6 @@ def results_of(records: Sequence[Record]) -> Results:
         columns[name] = np.full((1, len(seeds), requests.max() + 1), np.nan)
         columns[name][0, episodes, requests] = np.array([value(record) for record in records], dtype=np.float64)
     return Results(seeds=tuple(seeds), columns=columns)
-
-
-def one_episode(columns: Mapping[str, ArrayLike]) -> Results:
-    """The results of a study that has no records: each column has a value for each request, [R].  All costs are 0."""
-    arrays = {name: np.asarray(values, dtype=np.float64)[None, None] for name, values in columns.items()}
-    return Results(seeds=(0,), columns={"cost": np.zeros_like(next(iter(arrays.values()))), **arrays})
 
 
 def by_arm(records: Iterable[Record]) -> dict[str, Results]:

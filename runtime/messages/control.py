@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier, Version
+from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews
 from drlctl.runtime.messages.health import Condition, Problem
@@ -125,8 +125,6 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
     """Empty until the edge has answered."""
     state: str
     """`in use`, `ready`, or why the device does not use it."""
-    versions: dict[str, Version] = {}
-    """Model -> its version on the edge; empty while the edge does not answer."""
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

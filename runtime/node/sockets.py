@@ -140,11 +140,11 @@ class NodeSockets:
             return NotUnderstood(source=source, sender=self.router.sender.name if self.router.sender else "", error=exc, at_s=at_s)
         except MalformedMessage as exc:
             log.debug("malformed message from %s: %s", source, exc)
-            return Rejected(reason=str(exc), at_s=at_s)
+            return Rejected(at_s=at_s)
         refusal = self._permissions.refusal(source, message, self.router.sender if source == "down" else None)
         if not refusal:
             return Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer)
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))
-        return Rejected(reason=refusal, at_s=at_s)
+        return Rejected(at_s=at_s)

@@ -43,7 +43,6 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
 class Rejected(msgspec.Struct, frozen=True, kw_only=True):
     """A message arrived that could not be decoded, or that its sender may not send."""
 
-    reason: str
     at_s: float
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
+from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
 from drlctl.runtime.messages import Trends
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_observation
@@ -57,7 +57,7 @@ def test_fields_are_named_like_the_observation() -> None:
     """A row has the name of the observation's field with its value."""
     raw = RawState.from_observation(BUSY)
     owners = {"device": BUSY.nodes[0], "edge": BUSY.nodes[1], "cloud": BUSY.nodes[2], "uplink": BUSY.links[0], "wan": BUSY.links[1]}
-    for field in RAW_FIELDS[: TREND_ROWS.start]:
+    for field in RAW_FIELDS[: ROW["mean_neighbours_load"]]:
         prefix, _, rest = field.partition("_")
         expected = getattr(owners[prefix], rest) if prefix in owners else getattr(BUSY, field)
         assert getattr(raw, field)[0] == expected, field

@@ -84,7 +84,7 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A client or an attempt, with the reason -> number of rounds that went without it."""
 
 
-def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -> FitSummary:
+def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
     """KPIs of at least one record."""
     accuracies = [record.accuracy for record in records if record.accuracy is not None]
     taus = sorted({record.tau for record in records})
@@ -92,7 +92,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord], name: str = "") -
     epochs = job.local.epochs
     costs = [record.masking for record in records if record.masking is not None]
     return FitSummary(
-        name=name or job.name,
+        name=job.name,
         architecture=job.architecture,
         aggregator=job.aggregator,
         compressor=job.compressor,

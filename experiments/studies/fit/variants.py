@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from drlctl.envs.job_config import fixed_tau
 from drlctl.runtime.errors import InvalidInput, unknown_name
 from drlctl.runtime.messages import (
     MIN_HIDDEN,
@@ -52,10 +53,12 @@ def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
 
 def every_variant(base: FitJob) -> tuple[FitJob, ...]:
     """The base job as `federated`, then its variants.  All have the same number of local steps, so a job with tau 1 has more rounds."""
-    fixed = msgspec.structs.replace(base, tau=_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
+    fixed = msgspec.structs.replace(
+        base, tau=fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None
+    )
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
-        "federated, tau 1": {"tau": _tau(base, 1), "rounds": base.rounds * base.tau.tau},
+        "federated, tau 1": {"tau": fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},
         "federated, adaptive tau": {"tau": msgspec.structs.replace(base.tau, rule="adaptive", tau=1), "privacy": None, **OPEN},
         "hierarchical": {
             "architecture": "hierarchical",
@@ -113,7 +116,3 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
 def _plain(local: LocalSpec) -> LocalSpec:
     """Without the proximal term and gradient clipping, which need the gradient of the whole network."""
     return msgspec.structs.replace(local, proximal=0.0, max_gradient_norm=0.0)
-
-
-def _tau(base: FitJob, tau: int) -> Any:
-    return msgspec.structs.replace(base.tau, rule="fixed", tau=tau)

@@ -47,11 +47,6 @@ class Level(msgspec.Struct, frozen=True, kw_only=True):
     training: Place
     inference: Place
 
-    @property
-    def title(self) -> str:
-        """The name in a sentence."""
-        return self.key if self.key == "cloud" else f"level {self.key}"
-
 
 LEVELS = (
     Level(key="cloud", name="cloud intelligence", training="cloud", inference="cloud"),

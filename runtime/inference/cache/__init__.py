@@ -4,6 +4,6 @@ from __future__ import annotations
 
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.key import Question, question_of
-from drlctl.runtime.inference.cache.results import CacheConfig, Hit, ResultCache
+from drlctl.runtime.inference.cache.results import CacheConfig, ResultCache
 
-__all__ = ["CacheConfig", "Fingerprint", "Hit", "Question", "ResultCache", "Sketcher", "question_of"]
+__all__ = ["CacheConfig", "Fingerprint", "Question", "ResultCache", "Sketcher", "question_of"]

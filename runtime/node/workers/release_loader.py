@@ -38,7 +38,7 @@ from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded, Tick
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits
 from drlctl.runtime.transport.session import CONNECT_S, Session
-from drlctl.runtime.transport.sockets import Context
+from drlctl.runtime.transport.sockets import HANDSHAKE_MS, Context
 
 log = logging.getLogger(__name__)
 
@@ -183,14 +183,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 time.sleep(START_PAUSE_S)
 
     def _ask_for_release(self, session: Session, error: str) -> ReleaseRef:
-        session.send(NodeReport(name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)))
+        session.send(
+            NodeReport(name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)), timeout_s=HANDSHAKE_MS / 1e3
+        )
         while (received := session.receive(CONNECT_S)) is not None:
             match received[0]:
                 case Rollout(present=ReleaseRef() as ref):
                     return ref
                 case Refused(message=text):
                     raise NotAllowed(text)
-        raise PeerLost(f"{session.address} does not answer; does this node's key have the role peer there?")
+        raise PeerLost(f"{session.address} does not answer")
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, Tick):

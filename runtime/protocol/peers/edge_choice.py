@@ -296,7 +296,6 @@ class EdgeChoice:
                 address=edge.name.decode(),
                 name=edge.offer.name if edge.offer is not None else "",
                 state=self._state(edge),
-                versions=edge.offer.models if edge.offer is not None and edge.answers else {},
             )
             for edge in self._peers.by_name.values()
         )

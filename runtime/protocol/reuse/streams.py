@@ -43,9 +43,8 @@ class StreamName(NamedTuple):
 class Streams:
     """The frame filters of a device, one for each stream."""
 
-    def __init__(self, config: FilterConfig, max_streams: int = MAX_STREAMS) -> None:
+    def __init__(self, config: FilterConfig) -> None:
         self.config = config
-        self._max_streams = max_streams
         self._filters: OrderedDict[StreamName, StreamFilter[ExitAnswer]] = OrderedDict()
         self._counts: Counter[str] = Counter()
         self._output_bytes = 0
@@ -81,7 +80,7 @@ class Streams:
     def _filter(self, name: StreamName) -> StreamFilter[ExitAnswer]:
         if name not in self._filters:
             self._filters[name] = StreamFilter(self.config)
-            if len(self._filters) > self._max_streams:
+            if len(self._filters) > MAX_STREAMS:
                 self._remove(next(iter(self._filters)))
         self._filters.move_to_end(name)
         return self._filters[name]

@@ -46,13 +46,12 @@ class DeepGradientCompression(UpdateCompressor):
         momentum: float = 0.9,
         warm_up: Sequence[float] = WARM_UP_DENSITIES,
         density: float = FINAL_DENSITY,
-        rounds_per_stage: int = 1,
         values: Operator | None = None,
     ) -> None:
-        if not 0 <= momentum < 1 or rounds_per_stage < 1:
-            raise ValueError(f"momentum must be in [0, 1) and rounds_per_stage >= 1, got {momentum} and {rounds_per_stage}")
+        if not 0 <= momentum < 1:
+            raise ValueError(f"momentum must be in [0, 1), got {momentum}")
         self._momentum = momentum
-        self._rounds_per_stage = rounds_per_stage
+        self._rounds_per_stage = 1
         self._stages = tuple(LargestK(each, values) for each in (*warm_up, density))
         super().__init__(max(self._stages, key=lambda stage: stage.density))  # decodes any stage: a receiver may not know the round
 

@@ -20,8 +20,8 @@ from drlctl.agents.learned.network import ScoringNetwork, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import network_chooser
-from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME
-from drlctl.agents.training.train import CurvePoint, TrainResult, train
+from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME, CurvePoint
+from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.cost.catalogue import decisions_digest
 from drlctl.runtime.errors import InvalidBundle, InvalidInput

@@ -58,18 +58,17 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
     assert {"d270", "slowest"} <= {device.name for device in page.devices}
 
 
-def test_a_device_without_room_is_in_the_log_the_status_and_a_metric(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_device_without_room_is_in_the_log_and_the_status(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr("drlctl.controller.supervisor.MAX_DEVICES", 2)
     metrics = Metrics(lambda: True)
     supervisor = Supervisor(released(rule_bundle()), metrics)
     hear(supervisor, range(5), EMPTY, 0.0)
+    for at_s in (0.0, 1.0):
+        supervisor.tell_problems(at_s)
     assert caplog.text.count(NOT_FOLLOWED) == 1
-    assert b'drlctl_unfollowed_total{limit="devices"} 3.0' in metrics.exposition()
     (problem,) = status_of({"controller": with_devices(OWN, supervisor, 1.0)}).problems
     assert problem.startswith(NOT_FOLLOWED)
-    assert not supervisor.limits.sentences(TOLD_S)
+    assert not supervisor.find_problems(TOLD_S)
 
 
 def test_a_controller_that_is_behind_says_so_and_leaves_nothing_out() -> None:
@@ -78,7 +77,7 @@ def test_a_controller_that_is_behind_says_so_and_leaves_nothing_out() -> None:
         hear(supervisor, range(2), BUSY, 0.0)
     assert len(supervisor.history.latest) == 6
     supervisor.tick(2 * SILENT_S, lag_s=2 * SILENT_S)
-    assert "faster than it reads" in supervisor.limits.sentences(2 * SILENT_S)[0]
+    assert "faster than it reads" in supervisor.find_problems(2 * SILENT_S)[0].text
     assert len(supervisor.devices) == supervisor.view.num_nodes == 2
     supervisor.tick(2 * MAX_LAG_S, lag_s=2 * MAX_LAG_S)
     assert not supervisor.devices

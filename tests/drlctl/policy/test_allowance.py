@@ -162,7 +162,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
         done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting])
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release
-        decisions = releases.bundle(release, release.models[0].model).manifest.cost_model.decisions
+        decisions = releases.policy(release, release.models[0].model).bundle.manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
     assert SiteConfigurator.read_limits(read_description(tmp_path)).allowance == Allowance(0, ("int8",))
 

@@ -99,7 +99,7 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     assert (world.topology.num_devices, world.workload.deadline_s, world.objective.error) == (2, DEADLINE_S, 7)
     releases = ReleaseFolder(site)
     assert releases.coming() == (2, "trial")
-    assert releases.bundle(releases.read(2).release, "digits-cnn").manifest == load_bundle(tmp_path / "own/bundle").manifest
+    assert releases.policy(releases.read(2).release, "digits-cnn").bundle.manifest == load_bundle(tmp_path / "own/bundle").manifest
     (kept,) = json.loads(run("evaluate --simulated --bundle own/bundle --episodes 2 --requests 10 --policy greedy --json"))
     assert kept["num_devices"] == 2
     run("release --bundle own/bundle --no-trial")

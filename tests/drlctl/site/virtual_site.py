@@ -58,6 +58,7 @@ class VirtualSite:
         self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
         patch.setattr("time.monotonic", lambda: self.now_s)
         patch.setattr("secrets.randbelow", draw.randrange)
+        patch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf))
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("drlctl.controller.candidate.parse_description", parse_once)
         patch.setattr(files, "write_atomically", self._write)

@@ -16,7 +16,7 @@ from drlctl.envs.cost.model import valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import cost
-from drlctl.envs.observation_batch import RAW_FIELDS, TREND_ROWS, RawState
+from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
@@ -143,6 +143,7 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
     check(*with_job(scenario, profile, job), valid_decisions(profile))
 
 
+TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
 AVOIDED = ("cloud_reachable", "cloud_backlog_s", "cloud_age_s", "cloud_num_own", "cloud_num_waiting")
 """Fields that differ while a device avoids a cloud that has failed.  The compiled simulator has no circuit breakers."""
 UNEQUAL = {"rack": EdgeGroup(time_factor=0.7, cores=2), "box": EdgeGroup(count=2, time_factor=1.6)}

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Hit, Question, ResultCache
-from drlctl.runtime.inference.cache.results import entry_bytes
+from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache
+from drlctl.runtime.inference.cache.results import Hit, entry_bytes
 
 ASKED = Question(tenant="a", model="m", version="1", variant="fp32", exit=0)
 OTHERS = [

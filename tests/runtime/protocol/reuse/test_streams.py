@@ -59,9 +59,10 @@ def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytes
     assert [streams.answer(named(name)) is not None for name in "abc"] == [False, True, True]
 
 
-def test_the_stream_that_was_silent_for_longest_is_forgotten_first() -> None:
+def test_the_stream_that_was_silent_for_longest_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Above the maximum number of streams, the one with the oldest frame is removed."""
-    streams = Streams(CONFIG, max_streams=2)
+    monkeypatch.setattr("drlctl.runtime.protocol.reuse.streams.MAX_STREAMS", 2)
+    streams = Streams(CONFIG)
     for name in ("a", "b"):
         streams.processed(named(name), streams.check(named(name), FRAME, 0.0), ANSWER)
     streams.check(named("a"), FRAME, 1.0)

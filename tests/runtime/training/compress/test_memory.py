@@ -67,7 +67,7 @@ def test_dgc_of_density_one_is_momentum_sgd_without_its_memory() -> None:
 
 def test_warm_up_sends_less_and_less() -> None:
     """The density falls from 25 % to 0.1 %, and the size of the frames with it."""
-    compressor = DeepGradientCompression(rounds_per_stage=2)
+    compressor = DeepGradientCompression().for_rounds(180)
     assert [compressor.stage(number).density for number in (0, 1, 2, 4, 6, 8, 10**6)] == [0.25, 0.25, 0.0625, 0.015625, 0.004, 0.001, 0.001]
     state, rng, sizes = compressor.start(100_000), np.random.default_rng(0), []
     for _ in range(10):
