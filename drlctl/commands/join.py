@@ -102,7 +102,6 @@ def command(
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.messages import TIERS
-    from drlctl.runtime.training.data.allowed import DATASET
     from drlctl.site.first_boot import FirstBoot, save_first_boot
     from drlctl.site.machine import NodeOptions, check_host, machine_name
     from drlctl.site.tokens import decode_token
@@ -123,7 +122,7 @@ def command(
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:
         given = replace(given, allowed_policies=allowed)
-    if allowed or given.networks or any(path.startswith(DATASET) for path in (given.data or {}).values()):
+    if given.names_code:
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
         decode_token(token)
@@ -160,6 +159,8 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
             f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"
         )
     options = known.options.changed(kept.options).changed(given.options)
+    if not options.names_code:
+        options = replace(options, code_dir=None)
     machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
     if needs_node or not machine.is_person:
         node_config(folder, machine)

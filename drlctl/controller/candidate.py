@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Literal
 
@@ -84,9 +85,9 @@ class Candidate:
         return "fetching" if self.trial is None else "trial"
 
     @property
-    def is_waiting(self) -> bool:
-        """Whether nodes are yet to fetch it, or no device has requests for its trial."""
-        return self.trial is None or len(self.silent) == len(self._counted_at_s)
+    def counted_at_s(self) -> float:
+        """When its trial last had a request or a new device."""
+        return max(self._counted_at_s.copy().values(), default=-math.inf)
 
     def find_silent(self, devices: Collection[str], at_s: float) -> None:
         """Set `silent`, given the names of the connected devices."""

@@ -78,6 +78,8 @@ LIVE_S = 5.0
 """Time without an iteration after which the loop counts as hung: ten idle periods."""
 CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
+CLOUD_SILENT_S = 2.0
+"""The site then prefers another cloud.  That is before an edge changes by itself, so edges and jobs agree."""
 MAX_KEPT_BYTES = 4096
 """The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
 MAX_UNREAD = 16
@@ -207,17 +209,18 @@ class Daemon:
         """Tell the machines of a site what has changed for them, forget the removed ones, and find the problems of the others."""
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
-        heard = {report.name for report in self._supervisor.holdings.reports}
+        holdings = self._supervisor.holdings
         clouds = frozenset(
             one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
         )
-        self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, clouds - heard))
+        silent_clouds = clouds - holdings.list_heard(at_s - CLOUD_SILENT_S)
+        self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, silent_clouds))
         for change in self._registry.changes():
             self._send(router, *change)
         self._supervisor.forget(set(self._registry.members.removed))
-        self._supervisor.holdings.ahead = self._registry.members.ahead
+        holdings.ahead = self._registry.members.ahead
         problems = [
-            *self._registry.find_problems(heard),
+            *self._registry.find_problems(holdings.list_heard()),
             *(Problem("upgrade", "controller", text) for text in self._other_versions.sentences(at_s)),
         ]
         assert router.gatekeeper is not None, "the router has keys"

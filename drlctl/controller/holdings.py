@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
@@ -28,6 +29,7 @@ BACK_S = 5.0
 class _Heard(NamedTuple):
     report: NodeReport
     connection: bytes
+    at_s: float
     forget_at_s: float
 
 
@@ -51,7 +53,7 @@ class Holdings:
         """
         key = (node_id, report.tier)
         if key in self._nodes or len(self._nodes) < MAX_NODES:
-            self._nodes[key] = _Heard(report, connection, forget_at_s)
+            self._nodes[key] = _Heard(report, connection, at_s, forget_at_s)
             self._starts[node_id].hear(report, at_s)
         return key in self._nodes
 
@@ -91,6 +93,10 @@ class Holdings:
             )
         nodes = tuple(replace(node, condition=Condition()) for node in reports[:MAX_SHOWN])
         return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
+
+    def list_heard(self, since_s: float = -math.inf) -> set[str]:
+        """The names of the nodes that have reported since this time."""
+        return {heard.report.name for heard in self._nodes.values() if heard.at_s >= since_s}
 
     def servers(self) -> Iterator[tuple[str, bytes]]:
         """The ids and connections of edges and clouds."""

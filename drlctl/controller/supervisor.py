@@ -43,6 +43,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.releases import KILLS
+from drlctl.runtime.messages.route_map import MAX_EDGES
 from drlctl.site.releases import NUM_KEPT, RolloutMode, RolloutState
 
 MAX_DEVICES = 2000
@@ -90,7 +91,7 @@ class Supervisor:
         """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
         self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
         self._told: dict[tuple[str, str], str] = {}
-        """Machine and kind of each problem in the log -> its sentence."""
+        """Machine and topic of each problem in the log -> its sentence."""
         self.outer_problems: Sequence[Problem] = ()
         """Those of the members and connections, which the daemon sets."""
 
@@ -137,12 +138,14 @@ class Supervisor:
         for limit, reason in REASONS.items():
             if at_s - self.limited_at_s[limit] < TOLD_S:
                 problems.append(Problem("limit", "controller", f"{NOT_FOLLOWED}: {reason}"))
-        if (candidate := self._candidate) is not None and at_s - self._offered_at_s > STUCK_S and candidate.is_waiting:
+        if (candidate := self._candidate) is not None and at_s - max(self._offered_at_s, candidate.counted_at_s) > STUCK_S:
             problems.append(Problem("release", "controller", f"{self._progress(candidate)}; check them, or run `drlctl rollback`"))
         elif self._has_failed:
             problems.append(
                 Problem(
-                    "release", "controller", f"{self._last_verdict}; mend that and release it again, or accept it with `drlctl rollback`"
+                    "release",
+                    "controller",
+                    f"{self._last_verdict}; mend that and run `drlctl release`, or accept it with `drlctl rollback`",
                 )
             )
         nodes = self.holdings.reports
@@ -153,19 +156,27 @@ class Supervisor:
             is_starting = isinstance(report, NodeReport) and not report.release.present
             if report.release.present != number and not report.release.error and (is_starting or at_s - self._used_at_s > STUCK_S):
                 problems.append(blame("release", name, f"does not yet run release {number}; if that lasts, check its link and its log"))
-        if reached := {route.edge for device in self.devices.copy().values() for route in device.report.routes}:
-            unreached = (node.name for node in nodes if node.tier == "edge" and node.name not in reached)
-            problems += [blame("link", name, "is reached by no device; check its firewall and its --address") for name in unreached]
-        return problems
+        return [*problems, *self._find_unreached(nodes)]
+
+    def _find_unreached(self, nodes: Sequence[NodeReport]) -> list[Problem]:
+        """A device reports only the servers that have ever answered it."""
+        topology = self.loaded.scenario.topology
+        reached = {route.edge for device in self.devices.copy().values() for route in device.report.routes}
+        if not 0 < len(reached) < MAX_EDGES / 2 or any(group.edges for group in topology.devices.values()):
+            return []
+        servers = [node.name for node in nodes if node.tier == "edge" or (node.tier == "cloud" and topology.has_direct_route)]
+        return [
+            blame("link", name, "is reached by no device; check its firewall and its --address") for name in servers if name not in reached
+        ]
 
     def tell_problems(self, at_s: float) -> None:
         """Put the beginning and the end of each problem into the log and on the page."""
         before = self._told
-        self._told = {(problem.machine, problem.kind): problem.text for problem in self.find_problems(at_s)}
-        for machine, kind in self._told.keys() - before.keys():
-            self._tell("a problem begins", "problem", self._told[machine, kind], "warning", machine)
-        for machine, kind in before.keys() - self._told.keys():
-            self._tell("a problem ends", "problem", f"{kind} of {machine}", "info", machine)
+        self._told = {(problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)}
+        for machine, topic in self._told.keys() - before.keys():
+            self._tell("a problem begins", "problem", self._told[machine, topic], "warning", machine)
+        for machine, topic in before.keys() - self._told.keys():
+            self._tell("a problem ends", "problem", f"{machine}, {topic}", "info", machine)
 
     # ------------------------------------------------------------ rollouts, questions and reports
 

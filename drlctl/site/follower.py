@@ -23,6 +23,7 @@ from drlctl.site.calls import CallAnswerer
 from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
 from drlctl.site.machine import ANSWER_S, GLANCE_S, Machine, NodeOptions, exchange, read_machine, save_machine
+from drlctl.site.members import has_members
 from drlctl.site.tokens import MAX_HOSTS
 
 AGAIN_S = 2.0
@@ -104,6 +105,7 @@ class Follower:
         self._is_closing = False
         self._dealers: dict[str, Dealer] = {}
         """By host.  There are several only during a search."""
+        self._may_search = not has_members(member.folder.parent)  # the node beside the controller keeps the address of `init`
         self._pause_s = AGAIN_S
         self._search_at_s = time.monotonic() + GLANCE_S
         machine = member.machine
@@ -148,7 +150,8 @@ class Follower:
         dealer.look(math.inf, time.perf_counter())
         if (membership := exchange(dealer, partial(make_query, self._member.machine), self._calls.take)) is not None:
             self._member.follow(membership)
-        self._search(dealer.is_open, time.monotonic())
+        if self._may_search:
+            self._search(dealer.is_open, time.monotonic())
 
     def _search(self, is_connected: bool, at_s: float) -> None:
         """While the controller is lost, try all its hosts for a moment, after longer and longer pauses."""

@@ -26,6 +26,7 @@ from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
+from drlctl.runtime.training.data.allowed import DATASET
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, is_local, tcp_address
@@ -64,6 +65,11 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its home edge first."""
     live_page: str | None = None
     """Set by `drlctl up`: the address of the controller's live page, which this device shows in place of its own."""
+
+    @property
+    def names_code(self) -> bool:
+        """Whether the node imports any code of its operator."""
+        return bool(self.allowed_policies or self.networks) or any(path.startswith(DATASET) for path in (self.data or {}).values())
 
     def changed(self, given: NodeOptions) -> NodeOptions:
         """These options, with those that are given."""

@@ -145,7 +145,7 @@ class Registry:
     def follow(self, facts: SiteFacts) -> None:
         """Take in the facts and the addresses of this host.  Call it once a second."""
         hosts = self.members.public_hosts
-        if (facts, hosts) != (self._facts, self._hosts):
+        if (facts.has_direct_route, hosts) != (self._facts.has_direct_route, self._hosts):
             self._due.update(self._followers)
         if facts != self._facts or self._is_incomplete or self._error:
             self._state = None

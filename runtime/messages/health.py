@@ -41,6 +41,11 @@ class Problem(msgspec.Struct, frozen=True):
     text: str
     """A sentence with the machine, the fault and the remedy."""
 
+    @property
+    def topic(self) -> str:
+        """What stays the same while its figures change: its kind, or a goal with its state."""
+        return self.text.partition(" on ")[0] if self.kind == "goal" else self.kind
+
 
 class Condition(msgspec.Struct, frozen=True, array_like=True):
     """What only a node itself knows about its health."""

@@ -17,7 +17,7 @@ from drlctl.runtime.messages.artifacts import FileBytes, Sha256
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tier
 from drlctl.runtime.messages.health import Condition, Error
 
-KILLS = "release {} has ended the node twice, perhaps for lack of memory, and is not tried again"
+KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
 """The error of a node that no longer tries a release."""
 MAX_TURN_REQUESTS = 120
 """Most requests of a device in one turn of a trial. So a candidate does not go on deciding if the controller fails."""

@@ -56,9 +56,11 @@ class ReleaseRecord:
             raise InvalidRelease(KILLS.format(ref.number))
 
     def begin_probation(self, ref: ReleaseRef) -> None:
-        """The node is about to load a release. Its first one has no probation, because it could not serve without that."""
+        """The node is about to load or use a release. Its first one has no probation, because it could not serve without that."""
         deaths = self._content.deaths
-        if self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):
+        if ref.sha256 == self._watched:
+            self._passes_at_s = math.inf
+        elif self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):
             self._end_probation()
             deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
             self._watched = ref.sha256
@@ -75,6 +77,8 @@ class ReleaseRecord:
     def update(self, at_s: float) -> None:
         """End a probation that the node has survived, and write what the disk has refused before."""
         if at_s >= self._passes_at_s:
+            if self._watched:  # the machine may have been mended, so a rollback may try the others again
+                self._content.deaths.clear()
             self._end_probation()
         self._save()
 

@@ -76,7 +76,7 @@ def of_site(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machine
     if unknown := [name for name in clients if name not in devices]:
         raise InvalidInput(unknown_name("device", unknown[0], devices))
     edges = servers("edge")
-    clouds = dict(list(servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges use the one that has joined first
+    clouds = dict(list(servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges prefer the first
     return Machines(devices=dict.fromkeys(clients or devices, ""), edges=edges, clouds=clouds, keys=str(site.absolute() / "keys"))
 
 

@@ -46,6 +46,7 @@ from drlctl.runtime.protocol.events import (
     Event,
     Inspected,
     Instruction,
+    KeepRelease,
     Received,
     Send,
     Tick,
@@ -221,6 +222,9 @@ class DeviceMachine:
                     out += self._act(self._on_failed(effect, at_s), at_s)
                 case Lost():
                     out += self._act(self._on_lost(effect, at_s), at_s)
+                case KeepRelease() if self._edges is not None:
+                    self._edges.wake(at_s)  # their last offers may be of the release before
+                    out.append(effect)
                 case _:
                     out.append(effect)
         return out

@@ -112,6 +112,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """As the device has measured it with its first model."""
         self.has_resumed = False
         """Whether the node has started with the release that it used last."""
+        self._risky: set[ReleaseRef] = set()
+        """The releases that have brought a model or code."""
+        self._unkept: ReleaseRef | None = None
+        """The one in use, while some of its files wait for room on the disk."""
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """Of the files of the releases that were loaded."""
@@ -131,7 +135,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def tick(self, at_s: float) -> None:
         """Write what is due, in the thread."""
-        if self.record.is_due(at_s) or self._store.unsaved:
+        if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
 
     def cancel(self) -> None:
@@ -196,15 +200,18 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, Tick):
-            self._store.keep_unsaved()
+            if self._unkept is not None:
+                self._keep(self._unkept)
             self.record.update(job.at_s)
             return None
         if isinstance(job, KeepRelease):
-            if job.restarts:
+            if job.restarts or job.ref in self._risky:  # its first requests may come long after its loading
                 self.record.begin_probation(job.ref)
+                self.record.end_loading(time.perf_counter())
             self._keep(job.ref)
             if job.restarts and self._configurator is not None:
-                if not self.record.is_saved or self._store.unsaved:
+                if not self.record.is_saved or self._unkept:
+                    self._unkept = None
                     return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)
                 self._configurator.restart()
             return None
@@ -253,6 +260,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 fetch_parts(session, file, self._store)
         has_new_model = any(f"{model.model}@{model.version}" not in self._provision.engines for model in models)
         if has_new_model or any(policy.chooser for policy in release.policies.values()):
+            self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
@@ -300,5 +308,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     # ------------------------------------------------------------ the next start
 
     def _keep(self, ref: ReleaseRef) -> None:
-        self._store.hold("kept", self._hashes.get(ref, ()))
-        self.record.keep(ref)
+        self._store.keep_unsaved()
+        self._unkept = ref if self._store.unsaved else None
+        if self._unkept is None:
+            self._store.hold("kept", self._hashes.get(ref, ()))
+            self.record.keep(ref)
