@@ -78,6 +78,7 @@ def test_small_and_short_changes_are_no_drift() -> None:
 def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pytest.LogCaptureFixture) -> None:
     supervisor, world = supervised()
     other = device_of(supervisor, b"second")
+    other.name = "other"
     world.run(5)
     world.slowdowns = {"uplink": 10}
     world.run(3)
@@ -85,7 +86,7 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
     assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
     assert {each.decided_by for each in world.run(1)} == {"fallback"}
     assert {each.decided_by for each in other.run(3)} == {"policy"}
-    assert not beyond(supervisor, "device (2)")
+    assert not beyond(supervisor, "other")
     world.slowdowns = {}
     assert world.run(3)[-1].decided_by == "policy"
     supervisor.tick(world.now_s + SILENT_S + 1)

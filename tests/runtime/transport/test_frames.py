@@ -327,7 +327,7 @@ def test_a_frame_of_another_length_than_its_spec_says_is_malformed(num_bytes: in
 def test_a_huge_shape_allocates_nothing() -> None:
     """A header with a huge shape is refused without allocating memory."""
     header = bytes(to_frames(Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2), [FLOATS])[0])
-    envelope = msgspec.msgpack.decode(header[4:])
+    envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[1][0]["shape"] = [2**20, 2**20]
     with pytest.raises(MalformedMessage, match="needs 4398046511104 bytes"):
         from_frames([header[:4] + msgspec.msgpack.encode(envelope), FLOATS.tobytes()])
@@ -338,7 +338,7 @@ def test_a_huge_shape_allocates_nothing() -> None:
 def test_numbers_that_are_no_durations_are_malformed(field: str, value: float) -> None:
     """Durations that are negative or not finite are malformed."""
     header = bytes(to_frames(Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2))[0])
-    envelope = msgspec.msgpack.decode(header[4:])
+    envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[0][field] = value
     with pytest.raises(MalformedMessage, match="budget_s must be finite"):
         from_frames([header[:4] + msgspec.msgpack.encode(envelope)])
@@ -370,7 +370,7 @@ def test_values_out_of_their_range_are_malformed(message: Message, field: str, v
     header = bytes(to_frames(message)[0])
     assert from_frames([header])[0] == message
     for value in values:
-        envelope = msgspec.msgpack.decode(header[4:])
+        envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
         envelope[0][field] = value
         with pytest.raises(MalformedMessage, match=field):
             from_frames([header[:4] + msgspec.msgpack.encode(envelope)])
@@ -398,7 +398,7 @@ ACTIVATIONS = np.maximum(np.random.default_rng(0).normal(size=(1, 8, 6, 6)), 0.0
 def tampered(codec: str, position: int, value: object, tensor: np.ndarray = ACTIVATIONS) -> list[bytes]:
     """An encoded message with one changed entry of its envelope: 1 specs, 2 codec, 3 headers."""
     frames = [bytes(frame) for frame in seal(WORK, pack([tensor], codec))]
-    envelope = msgspec.msgpack.decode(frames[0][4:])
+    envelope = msgspec.msgpack.decode(frames[0][len(MAGIC) :])
     envelope[position] = value
     return [frames[0][:4] + msgspec.msgpack.encode(envelope), *frames[1:]]
 
@@ -419,7 +419,7 @@ def test_tensors_travel_encoded(codec: str) -> None:
 def test_identity_adds_nothing_to_the_wire() -> None:
     """The identity codec adds no bytes to a message."""
     frames = to_frames(WORK, [ACTIVATIONS])
-    envelope = msgspec.msgpack.decode(bytes(frames[0])[4:])
+    envelope = msgspec.msgpack.decode(bytes(frames[0])[len(MAGIC) :])
     assert len(envelope) == 2
     assert bytes(frames[1]) == ACTIVATIONS.tobytes()
 

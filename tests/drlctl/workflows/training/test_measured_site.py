@@ -50,7 +50,7 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
     assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
-    assert "other models and devices use 10% of an edge" in found.notices[-1], "0.4 of 4 cores"
+    assert "other models and devices use 10% of an edge" in " ".join(found.notices), "0.4 of 4 cores"
     assert mean_rate_per_s(scenario.background) > 0
     assert any(notice.startswith("left out: device quiet") for notice in found.notices)
 
