@@ -106,6 +106,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.protocol.reports.feedback import ended_of
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
+from drlctl.runtime.transport.compatibility import MAGIC
 from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, from_frames, num_bytes, seal, to_frames, unseal
 
 DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
@@ -330,7 +331,7 @@ def test_a_huge_shape_allocates_nothing() -> None:
     envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[1][0]["shape"] = [2**20, 2**20]
     with pytest.raises(MalformedMessage, match="needs 4398046511104 bytes"):
-        from_frames([header[:4] + msgspec.msgpack.encode(envelope), FLOATS.tobytes()])
+        from_frames([MAGIC + msgspec.msgpack.encode(envelope), FLOATS.tobytes()])
 
 
 @pytest.mark.parametrize("field", ["budget_s"])
@@ -341,7 +342,7 @@ def test_numbers_that_are_no_durations_are_malformed(field: str, value: float) -
     envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[0][field] = value
     with pytest.raises(MalformedMessage, match="budget_s must be finite"):
-        from_frames([header[:4] + msgspec.msgpack.encode(envelope)])
+        from_frames([MAGIC + msgspec.msgpack.encode(envelope)])
 
 
 NAN, INF = float("nan"), float("inf")
@@ -373,7 +374,7 @@ def test_values_out_of_their_range_are_malformed(message: Message, field: str, v
         envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
         envelope[0][field] = value
         with pytest.raises(MalformedMessage, match=field):
-            from_frames([header[:4] + msgspec.msgpack.encode(envelope)])
+            from_frames([MAGIC + msgspec.msgpack.encode(envelope)])
 
 
 def test_zero_sized_and_zero_dimensional_tensors_travel() -> None:
@@ -400,7 +401,7 @@ def tampered(codec: str, position: int, value: object, tensor: np.ndarray = ACTI
     frames = [bytes(frame) for frame in seal(WORK, pack([tensor], codec))]
     envelope = msgspec.msgpack.decode(frames[0][len(MAGIC) :])
     envelope[position] = value
-    return [frames[0][:4] + msgspec.msgpack.encode(envelope), *frames[1:]]
+    return [MAGIC + msgspec.msgpack.encode(envelope), *frames[1:]]
 
 
 @pytest.mark.parametrize("codec", CODECS)
