@@ -48,6 +48,7 @@ from drlctl.runtime.messages import (
     DeviceCall,
     DeviceReport,
     JoinQuery,
+    Membership,
     MembershipQuery,
     Message,
     NodeReport,
@@ -284,7 +285,8 @@ class Daemon:
     def _answer_member(self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery) -> None:
         if (answer := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
             self._send(router, peer, answer)
-        for change in self._registry.changes(only_servers=True):  # so that they know a new machine before it connects
+        concerns_devices = isinstance(answer, Membership) and answer.tier != "device"
+        for change in self._registry.changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
             self._send(router, *change)
         if isinstance(query, MembershipQuery) and query.number is not None:
             self._relay.connect(router, holder.name, peer)

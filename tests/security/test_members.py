@@ -106,6 +106,15 @@ def test_only_machines_copy_released_files(site: VirtualSite) -> None:
     assert [kind for kind in KINDS if gets_files(site, add_member(site, kind))] == ["device", "edge", "cloud"]
 
 
+def test_devices_are_told_of_a_person_at_once(site: VirtualSite) -> None:
+    token = decode_token(new_token(site.folder, "trainer", 60)[0]).key
+    key = OwnKey(new_seed())
+    assert site.admits(token)
+    site.ask(token, JoinQuery(request_id=1, name="ada", key=key.public, proof=key.sign(to_sign(token.public))))
+    site.machines["pi"].take_turn()
+    assert "ada" in site.machines["pi"].peers
+
+
 def test_only_a_trainer_reads_the_list_of_machines(site: VirtualSite) -> None:
     assert [kind for kind in KINDS if site.ask(add_member(site, kind), MembershipQuery(request_id=1)).machines] == ["trainer"]
 
