@@ -99,7 +99,10 @@ def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, se
     Raises as `evaluate`.
     """
     chosen, measured = resolve(scenario, profile)
-    name = policy if isinstance(policy, str) else LEARNED if isinstance(policy, Path) else "own"
+    if isinstance(policy, str):
+        name = policy
+    else:
+        name = LEARNED if isinstance(policy, Path) else "own"
     part = SimulatedPart(
         scenario=chosen,
         profile=measured,

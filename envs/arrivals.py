@@ -66,7 +66,9 @@ def _relative_gaps(path: str) -> list[np.ndarray]:
 
 def _seconds(cell: str) -> float | None:
     try:
-        return float(cell) if abs(float(cell)) < 1e18 else None
+        if abs(float(cell)) < 1e18:
+            return float(cell)
+        return None
     except ValueError:
         return _timestamp_s(cell.strip())
 

@@ -75,7 +75,10 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     if profile is None:
-        profile = load_profile(Path(scenario.profile)) if scenario.profile else shipped_profile(scenario.model)
+        if scenario.profile:
+            profile = load_profile(Path(scenario.profile))
+        else:
+            profile = shipped_profile(scenario.model)
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
     return pair(scenario, profile)

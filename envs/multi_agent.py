@@ -86,4 +86,6 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
 
 
 def _zeros_like(features: Any) -> Any:
-    return {name: np.zeros_like(array) for name, array in features.items()} if isinstance(features, dict) else np.zeros_like(features)
+    if isinstance(features, dict):
+        return {name: np.zeros_like(array) for name, array in features.items()}
+    return np.zeros_like(features)

@@ -151,7 +151,9 @@ def price_miss(objective: Objective, deadline_s: float) -> float:
 
 def sum_of(terms: Mapping[str, Any], quantities: Quantities[Any]) -> Any:
     """The sum of a price's terms, with the shape of the quantities also if there is no term."""
-    return reduce(operator.add, terms.values()) if terms else 0.0 * quantities.latency_s
+    if terms:
+        return reduce(operator.add, terms.values())
+    return 0.0 * quantities.latency_s
 
 
 def job_price(objective: Objective, progress: JobProgress) -> Any:
@@ -166,7 +168,9 @@ def is_linear(objective: Objective) -> bool:
 
 def _quantity(quantities: object, term: Term) -> Any:
     try:
-        return getattr(quantities, term.quantity) if isinstance(term.quantity, str) else term.quantity(quantities)
+        if isinstance(term.quantity, str):
+            return getattr(quantities, term.quantity)
+        return term.quantity(quantities)
     except AttributeError as exc:
         if exc.obj is not quantities:
             raise
@@ -207,7 +211,9 @@ class OutcomeQuantities:
     @property
     def memory_bytes(self) -> int:
         """See Quantities."""
-        return used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown) if self._outcome.decision is not None else 0
+        if self._outcome.decision is None:
+            return 0
+        return used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown)
 
 
 def used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:

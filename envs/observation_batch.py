@@ -169,9 +169,15 @@ class RawState:
         """Convert one observation, with N = 1."""
         job = job_column(observation.job) if observation.job is not None else None
         matrix = np.array(_values(observation), dtype=np.float64).reshape(-1, 1)
-        file_bytes = np.array([observation.file_bytes], dtype=np.float64) if observation.file_bytes else None
+        if observation.file_bytes:
+            file_bytes = np.array([observation.file_bytes], dtype=np.float64)
+        else:
+            file_bytes = None
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
-        tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64) if observation.tensor_bytes else None
+        if observation.tensor_bytes:
+            tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
+        else:
+            tensor_bytes = None
         others = _contention(observation)
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         own = _machines(observation)
@@ -217,7 +223,9 @@ class RawState:
         """[N]: the size of each picture, as a file or as tensors; None if it is unknown."""
         if self.tensor_bytes is None:
             return self.file_bytes
-        return self.tensor_bytes if self.file_bytes is None else self.file_bytes + self.tensor_bytes
+        if self.file_bytes is None:
+            return self.tensor_bytes
+        return self.file_bytes + self.tensor_bytes
 
     def __len__(self) -> int:
         return int(self.matrix.shape[1])

@@ -195,7 +195,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         info["waited_s"] = step.waited_s
         self._last = (decision, outcomes)
         self._show()
-        observation = self._observation() if step.observation is None else self._encode(step.observation)
+        if step.observation is None:
+            observation = self._observation()
+        else:
+            observation = self._encode(step.observation)
         return observation, sum(terms.values()), step.observation is None, False, info
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
@@ -203,7 +206,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self._features is None:
             raise SystemFailure("there is no observation yet; call reset first")
         mask: npt.NDArray[np.bool_] = self._features.mask[0]
-        return mask if self._features.tau_mask is None else np.concatenate((mask, self._features.tau_mask[0]))
+        if self._features.tau_mask is None:
+            return mask
+        return np.concatenate((mask, self._features.tau_mask[0]))
 
     def cost_of(self, outcome: Outcome) -> float:
         """The cost of a request that has ended, as it counts in the rewards."""
@@ -259,4 +264,6 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return terms
 
     def _success(self) -> float:
-        return self._num_answered / self._num_ended if self._num_ended else 1.0
+        if self._num_ended:
+            return self._num_answered / self._num_ended
+        return 1.0

@@ -40,7 +40,10 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
     Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training job, and InvalidConfig if the scenario
     cannot run with this model: a deadline that no decision can meet, or background requests with a variant that the model does not have.
     """
-    chosen = _for_table(scenario, profile) if profile.table else for_model(scenario, profile.model, profile.host_full_model_s)
+    if profile.table:
+        chosen = _for_table(scenario, profile)
+    else:
+        chosen = for_model(scenario, profile.model, profile.host_full_model_s)
     background = chosen.background
     if (
         profile.table or profile.model != scenario.model
@@ -139,7 +142,10 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
             f" {_again(scenario, profile)}"
         )
     common = msgspec.structs.replace(topology, **tiers)
-    converted = msgspec.structs.replace(profile.slowed(factors), machines=machines) if factors else profile
+    if factors:
+        converted = msgspec.structs.replace(profile.slowed(factors), machines=machines)
+    else:
+        converted = profile
     return Pair(msgspec.structs.replace(scenario, topology=common), converted)
 
 

@@ -60,7 +60,10 @@ class Renderer:
             _draw_node(axes, 0.3 + 2.2 * index, tier, observation, index, stages[index])
         for index in range(2):
             _draw_link(axes, 1.7 + 2.2 * index, observation, index)
-        waiting = f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left" if observation else "end of the episode"
+        if observation:
+            waiting = f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left"
+        else:
+            waiting = "end of the episode"
         axes.text(0.3, 2.15, waiting, color=INK, fontsize=9)
         ended = ", ".join(f"{outcome.status} after {outcome.latency_s * 1e3:.0f} ms" for outcome in outcomes[:3])
         last = f"last decision: {decision.label() if decision else 'none'}" + (f"; ended: {ended}" if ended else "")

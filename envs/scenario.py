@@ -206,7 +206,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def num_devices(self) -> int:
         """Number of device nodes.  With [job] there is one for each client of the job, and the first receives the requests."""
-        return self.fit.data.num_clients if self.job is not None else self.topology.num_devices
+        if self.job is None:
+            return self.topology.num_devices
+        return self.fit.data.num_clients
 
     @property
     def num_requests(self) -> int:
@@ -269,7 +271,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
         Settings of caches, filters and further edges do not count, because profiles are measured without them.
         """
-        codecs = [self.techniques.codecs] if self.techniques.codecs != NO_TECHNIQUES.codecs else []
+        if self.techniques.codecs != NO_TECHNIQUES.codecs:
+            codecs = [self.techniques.codecs]
+        else:
+            codecs = []
         if self.techniques.picture_codecs != NO_TECHNIQUES.picture_codecs:
             codecs.append(self.techniques.picture_codecs)
         topology = msgspec.to_builtins(self.topology, order="deterministic")

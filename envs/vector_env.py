@@ -114,7 +114,10 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self, actions: npt.NDArray[np.int64]
     ) -> tuple[FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]]:
         """Decide one request in every environment: `actions` int64 [N], or [N, 2] with a training job."""
-        step = self.sim.step(actions) if self.cost_model.job is None else self.sim.step(actions[:, 0], actions[:, 1])
+        if self.cost_model.job is None:
+            step = self.sim.step(actions)
+        else:
+            step = self.sim.step(actions[:, 0], actions[:, 1])
         self.ended = step.ended
         infos: dict[str, Any] = {
             "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
@@ -132,7 +135,9 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         """Return the masks of valid actions: bool [N, K], or [N, K + T] with a training job."""
         mask = self.features.mask
         tau_mask = self.features.tau_mask
-        return mask if tau_mask is None else np.concatenate((mask, tau_mask), axis=1)
+        if tau_mask is None:
+            return mask
+        return np.concatenate((mask, tau_mask), axis=1)
 
     def _encode(self, raw: RawState) -> FeatureDict:
         self.raw = raw

@@ -107,7 +107,9 @@ _DEVICE_SALT = 14
 
 def device_seed(seed: int, device: int) -> int:
     """The seed of a device in the episode of this seed.  The first device has the episode's."""
-    return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31)) if device else seed
+    if device:
+        return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31))
+    return seed
 
 
 def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: int = 0) -> DrawnRequests:
@@ -176,7 +178,9 @@ def modulated_arrivals(
         now_s += length_s
         bursting = not bursting
     arrival_s = np.concatenate(periods) if periods else np.empty(0)
-    return arrival_s[:count] if count is not None else arrival_s[arrival_s < until_s]
+    if count is not None:
+        return arrival_s[:count]
+    return arrival_s[arrival_s < until_s]
 
 
 def background_decision(config: BackgroundConfig, model: str, exit_ends: tuple[int, ...]) -> Decision:

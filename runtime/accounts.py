@@ -191,7 +191,9 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
     """The time in which one kind of control messages earns these bytes; 0 without a budget."""
     limit = accounts.traffic.limit
-    return num_bytes * accounts.period_s / (CONTROL_SHARE * limit) if limit else 0.0
+    if limit:
+        return num_bytes * accounts.period_s / (CONTROL_SHARE * limit)
+    return 0.0
 
 
 def view_goals(accounts: Accounts) -> list[GoalView]:
@@ -221,4 +223,6 @@ def _judge(is_failing: bool, debt_share: float) -> GoalState:
     is_dear = debt_share >= HIGH_DEBT
     if is_failing and is_dear:
         return "out of reach"
-    return "at risk" if is_failing or is_dear else "met"
+    if is_failing or is_dear:
+        return "at risk"
+    return "met"

@@ -128,7 +128,9 @@ def locate_files(config: S, folder: Path) -> S:
             continue
         if located is not value:
             changes[field.name] = located
-    return msgspec.structs.replace(config, **changes) if changes else config
+    if changes:
+        return msgspec.structs.replace(config, **changes)
+    return config
 
 
 def named_files(config: msgspec.Struct) -> Iterator[str]:
@@ -150,7 +152,9 @@ def _are_structs(value: object) -> bool:
 def locate_named(name_or_path: str, folder: Path) -> str:
     """The absolute path if the file or folder exists; else the argument, which is a name."""
     located = folder.absolute() / name_or_path
-    return str(located) if located.exists() else name_or_path
+    if located.exists():
+        return str(located)
+    return name_or_path
 
 
 def _finite(text: str) -> float:
@@ -196,7 +200,10 @@ def _allowed(message: str, kind: Any) -> str:
     if not names:
         return ""
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
-    similar = similar_name(wrong[1] or wrong[2] or "", names) if wrong is not None and "missing" not in message else ""
+    if wrong is not None and "missing" not in message:
+        similar = similar_name(wrong[1] or wrong[2] or "", names)
+    else:
+        similar = ""
     return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"
 
 
@@ -233,4 +240,6 @@ def _members(kind: Any) -> tuple[Any, ...]:
     if get_origin(kind) is Annotated:
         kind = get_args(kind)[0]
     args = getattr(kind, "__args__", ())
-    return tuple(args) if args and not isinstance(kind, type) else (kind,)
+    if args and not isinstance(kind, type):
+        return tuple(args)
+    return (kind,)

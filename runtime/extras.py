@@ -59,7 +59,10 @@ def install_command(*extras: str) -> str:
     It names their packages and not drlctl, which is not on PyPI, and whose source may be gone.
     """
     python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
-    installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    if find_spec("pip"):
+        installer = f"{python} -m pip install"
+    else:
+        installer = f"uv pip install --python {python}"
     return " ".join([installer, *(f'"{each}"' for extra in extras for each in requirements(extra).values())])
 
 

@@ -23,7 +23,10 @@ def import_factory(target: str) -> Callable[..., Any]:
     if not module_name or not attribute:
         raise InvalidInput(f"the name of a factory must have the form package.module:factory, got {target!r}")
     try:
-        module = _import_file(Path(module_name)) if module_name.endswith(".py") else importlib.import_module(module_name)
+        if module_name.endswith(".py"):
+            module = _import_file(Path(module_name))
+        else:
+            module = importlib.import_module(module_name)
     except Exception as exc:
         raise InvalidInput(f"cannot import {module_name!r}: {type(exc).__name__}: {exc}; is its folder on PYTHONPATH?") from exc
     factory = getattr(module, attribute, None)

@@ -185,7 +185,9 @@ def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlErro
     for each in copies:
         with contextlib.suppress(error):
             return read_json(each, kind, what, error=error)
-    return read_json(copies[0], kind, what, error=error, fix=fix) if copies else None
+    if copies:
+        return read_json(copies[0], kind, what, error=error, fix=fix)
+    return None
 
 
 def cache_dir() -> Path:
@@ -207,7 +209,10 @@ def models_dir(cache: Path | None = None) -> Path:
         return cache / "models"
     if explicit := os.environ.get("DRLCTL_MODELS"):
         return Path(explicit)
-    own = None if os.environ.get("DRLCTL_CACHE") else user_dir("XDG_DATA_HOME", "~/.local/share")
+    if os.environ.get("DRLCTL_CACHE"):
+        own = None
+    else:
+        own = user_dir("XDG_DATA_HOME", "~/.local/share")
     return (own or cache_dir()) / "models"
 
 
@@ -227,7 +232,9 @@ def user_dir(variable: str, default: str) -> Path | None:
 
 def user_id() -> int | None:
     """The number of this process's user; None on Windows, where files have no such owner and no permission bits."""
-    return os.getuid() if hasattr(os, "getuid") else None
+    if hasattr(os, "getuid"):
+        return os.getuid()
+    return None
 
 
 def private_temporary_dir() -> Path:
@@ -270,7 +277,10 @@ def _sync(directory: Path) -> None:
 
 def _exchange(first: Path, second: Path) -> bool:
     """Exchange two folders in one system call, renameat2(2); False if the kernel or the file system does not support it."""
-    renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None) if sys.platform == "linux" else None
+    if sys.platform == "linux":
+        renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
+    else:
+        renameat2 = None
     if renameat2 is None:
         return False
     if renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE) == 0:

@@ -187,7 +187,9 @@ class Frame(NamedTuple):
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
         moved: np.ndarray = (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
-        return np.clip(moved, 0, sides) if clip else moved
+        if clip:
+            return np.clip(moved, 0, sides)
+        return moved
 
     def fit(self, picture: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
         """The picture, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the picture's present size.
@@ -322,7 +324,9 @@ def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
         own = image.copy()
         _turn_upright(own)
         shown = _as_shown(own, image.format)
-        return shown if shown.mode == mode else shown.convert(mode)
+        if shown.mode == mode:
+            return shown
+        return shown.convert(mode)
 
 
 def read_file(file: Path) -> np.ndarray:
@@ -357,7 +361,9 @@ def read_pictures(files: Sequence[Path], mode: Mode, frame: Frame | None = None)
 def channels_first(image: Image.Image) -> np.ndarray:
     """A greyscale or colour picture as uint8 [C, H, W]."""
     values = np.asarray(image)
-    return values[None] if values.ndim == 2 else values.transpose(2, 0, 1)
+    if values.ndim == 2:
+        return values[None]
+    return values.transpose(2, 0, 1)
 
 
 class PictureFiles:
@@ -407,7 +413,9 @@ def decode_picture(data: Buffer, channels: int, frame: Frame, max_pixels: int = 
 
 def _plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
     size = None if isinstance(source, Path) else plain_size(source)
-    return size if size is not None and math.prod(size) <= max_pixels else None
+    if size is not None and math.prod(size) <= max_pixels:
+        return size
+    return None
 
 
 def _size(picture: np.ndarray) -> str:
@@ -432,7 +440,9 @@ def _is_on_its_side(image: Image.Image) -> bool:
 def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
     """The picture with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
     shown = _eight_bits(image, kind)
-    return _on_white(shown) if shown.has_transparency_data else shown
+    if shown.has_transparency_data:
+        return _on_white(shown)
+    return shown
 
 
 def _on_white(image: Image.Image) -> Image.Image:
@@ -469,7 +479,10 @@ def _reading(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as exc:
-        reason = f"expected one of the formats {', '.join(FORMATS)}" if isinstance(exc, UnidentifiedImageError) else exc
+        if isinstance(exc, UnidentifiedImageError):
+            reason = f"expected one of the formats {', '.join(FORMATS)}"
+        else:
+            reason = exc
         raise InvalidPicture(f"{name} is not a picture that can be read: {reason}") from exc
 
 

@@ -21,4 +21,6 @@ def choice(decision: Decision, tiers: str) -> str:
     first = tiers.partition("+")[0]
     if first != "device":
         return f"{'input' if decision.codec == IDENTITY else decision.codec} to {first}"
-    return "device only" if tiers == first else "inner cut"
+    if tiers == first:
+        return "device only"
+    return "inner cut"

@@ -118,7 +118,9 @@ def least_answer_s(delay_s: float, work_s: float, next_delay_s: float, next_work
 
 def _computed_s(sent_s: float, delay_s: float, backlog_s: float, work_s: float) -> float:
     arrives_s = sent_s + delay_s
-    return max(arrives_s, backlog_s) + work_s if work_s else arrives_s
+    if work_s:
+        return max(arrives_s, backlog_s) + work_s
+    return arrives_s
 
 
 def new_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
@@ -144,7 +146,9 @@ def note_choice(router: Router, route: Route) -> None:
 
 
 def _smoothed(mean: float, value: float) -> float:
-    return mean + SMOOTHING * (value - mean) if mean and value else max(mean, value)
+    if mean and value:
+        return mean + SMOOTHING * (value - mean)
+    return max(mean, value)
 
 
 def score(router: Router, route: Route, index: int, num_routes: int) -> float:
@@ -155,7 +159,9 @@ def score(router: Router, route: Route, index: int, num_routes: int) -> float:
     if router.rule == LEAST_OUTSTANDING:
         return route.num_own + age
     if router.rule == TWO_CHOICES:
-        return _answer_s(route, router.usual) if _is_drawn(router, index, num_routes) else math.inf
+        if _is_drawn(router, index, num_routes):
+            return _answer_s(route, router.usual)
+        return math.inf
     if router.rule == C3:
         return _c3_s(router, route)
     return _price_s(router, route, index)

@@ -97,16 +97,23 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def threads_on(self, host_cores: int) -> int:
         """The most threads for one request there."""
-        return 1 if self.emulated else min(self.threads, self.cores_on(host_cores), host_cores)
+        if self.emulated:
+            return 1
+        return min(self.threads, self.cores_on(host_cores), host_cores)
 
     def slowdown_for(self, full_model_reference_s: float) -> float:
         """The factor in force for a model whose full fp32 form takes the host this long; never below 1."""
-        wanted = self.slowdown if self.full_model_s is None else self.full_model_s / full_model_reference_s
+        if self.full_model_s is None:
+            wanted = self.slowdown
+        else:
+            wanted = self.full_model_s / full_model_reference_s
         return max(1.0, wanted)
 
     def full_model_s_for(self, full_model_reference_s: float) -> float:
         """Time that this model takes here, in its full fp32 form."""
-        return full_model_reference_s * self.slowdown if self.full_model_s is None else max(self.full_model_s, full_model_reference_s)
+        if self.full_model_s is None:
+            return full_model_reference_s * self.slowdown
+        return max(self.full_model_s, full_model_reference_s)
 
 
 class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -173,7 +180,9 @@ class NamedLink(NamedTuple):
 
 def node_name(group: str, index: int) -> str:
     """The first node of a tier or group has its name, the next ones `edge-1`, `edge-2` and so on."""
-    return group if index == 0 else f"{group}-{index}"
+    if index == 0:
+        return group
+    return f"{group}-{index}"
 
 
 class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, dict=True):
@@ -302,12 +311,16 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """How a node differs from the usual machine. One that the topology does not name differs in nothing."""
         if tier == "device":
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
-        return self._edges.get(name, _USUAL_EDGE) if tier == "edge" else _USUAL_EDGE
+        if tier == "edge":
+            return self._edges.get(name, _USUAL_EDGE)
+        return _USUAL_EDGE
 
     def machine(self, tier: Tier, name: str) -> TierConfig:
         """The usual machine with the cores of one node."""
         cores = self.group(tier, name).cores
-        return self.tier(tier) if cores is None else msgspec.structs.replace(self.tier(tier), cores=cores)
+        if cores is None:
+            return self.tier(tier)
+        return msgspec.structs.replace(self.tier(tier), cores=cores)
 
     def servers_of(self, device: str, index: int) -> tuple[str, ...]:
         """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
@@ -320,7 +333,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def uplink_of(self, device: str, server: str) -> NamedLink:
         """The link from a device to an edge, or to the cloud."""
         group, first_in_cell = self._devices.get(device, (_USUAL_DEVICE, device))
-        own = self.cloud_uplink if server == "cloud" else self._edges.get(server, _USUAL_EDGE).uplink
+        if server == "cloud":
+            own = self.cloud_uplink
+        else:
+            own = self._edges.get(server, _USUAL_EDGE).uplink
         if own is not None:
             return NamedLink(f"uplink:{device}:{server}", own)
         return NamedLink("uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}", group.uplink or self.uplink)
@@ -362,7 +378,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def silence_s(self) -> float:
         """Silence after which another node counts as lost."""
-        return MISSED_PERIODS * self.telemetry_period_s if self.peer_timeout_s is None else self.peer_timeout_s
+        if self.peer_timeout_s is None:
+            return MISSED_PERIODS * self.telemetry_period_s
+        return self.peer_timeout_s
 
     def without_reuse(self) -> Topology:
         """The topology for profiles: one device and one edge, and no cache or filter."""
@@ -380,7 +398,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def emulation_notice(self) -> list[str]:
         """What of this topology is emulated, one sentence each; empty when all of it is real."""
-        lines = [f"all times are {self.stretch:g} times as long as in the described system"] if self.stretch != 1 else []
+        if self.stretch != 1:
+            lines = [f"all times are {self.stretch:g} times as long as in the described system"]
+        else:
+            lines = []
         for name in TIERS:
             tier = self.tier(name)
             if tier.full_model_s is not None:
@@ -409,7 +430,9 @@ _USUAL_DEVICE, _USUAL_EDGE = DeviceGroup(), EdgeGroup()
 
 
 def _batch_model(batching: BatchingConfig) -> str:
-    return "the measured share" if batching.fixed_fraction is None else f"{batching.fixed_fraction:.0%}"
+    if batching.fixed_fraction is None:
+        return "the measured share"
+    return f"{batching.fixed_fraction:.0%}"
 
 
 def without_emulation(topology: Topology) -> Topology:

@@ -65,7 +65,10 @@ class Cuts:
     def sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate; of a picture file, those of its own size."""
         input_bytes = raw.input_bytes
-        more = 0.0 if input_bytes is None else self._per_file_byte * (input_bytes - self._mean_file_bytes)
+        if input_bytes is None:
+            more = 0.0
+        else:
+            more = self._per_file_byte * (input_bytes - self._mean_file_bytes)
         return (self._uplink_bytes + more) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 

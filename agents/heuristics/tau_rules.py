@@ -27,7 +27,9 @@ class TauControl(NamedTuple):
 
     def __str__(self) -> str:
         spec = self.spec
-        return f"phi {spec.phi:.1g}, budget {spec.budget_s:.0f} s" if spec.rule == "adaptive" else str(self.rule or spec.tau)
+        if spec.rule == "adaptive":
+            return f"phi {spec.phi:.1g}, budget {spec.budget_s:.0f} s"
+        return str(self.rule or spec.tau)
 
 
 class DecreasingTau:

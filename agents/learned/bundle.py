@@ -144,9 +144,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     def tau_network(self) -> ScoringNetwork | None:
         """A new network that scores values of tau; None if the policy decides no tau."""
         shape = self.manifest.tau_network
-        return (
-            ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.tensor_shapes()}) if shape is not None else None
-        )
+        if shape is None:
+            return None
+        return ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.tensor_shapes()})
 
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
@@ -199,7 +199,10 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         origin = self.manifest.provenance.scenario
         trained = self.manifest.cost_model.objective
         given = cost_model.objective
-        lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"] if origin != scenario else []
+        if origin != scenario:
+            lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"]
+        else:
+            lines = []
         for name in given.__struct_fields__:
             before = getattr(trained, name)
             now = getattr(given, name)
@@ -217,7 +220,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _taus(taus: tuple[int, ...]) -> str:
-    return f"tau among {', '.join(map(str, taus))}" if taus else "no tau"
+    if taus:
+        return f"tau among {', '.join(map(str, taus))}"
+    return "no tau"
 
 
 def pack_bundle(bundle: Bundle) -> Bundle:
@@ -361,15 +366,22 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
 def _number_of(features: str) -> int:
     """The number in front of a name like `1+job`; 0 for none."""
     number = features.partition("+")[0]
-    return int(number) if number.isdecimal() and len(number) < 6 else 0
+    if number.isdecimal() and len(number) < 6:
+        return int(number)
+    return 0
 
 
 def _sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
-    return (network.state_size, network.candidate_size, network.prior_index) if network is not None else None
+    if network is None:
+        return None
+    return (network.state_size, network.candidate_size, network.prior_index)
 
 
 def _tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
-    tau_shapes = manifest.tau_network.tensor_shapes() if manifest.tau_network is not None else {}
+    if manifest.tau_network is None:
+        tau_shapes = {}
+    else:
+        tau_shapes = manifest.tau_network.tensor_shapes()
     return manifest.network.tensor_shapes() | {TAU_PREFIX + name: shape for name, shape in tau_shapes.items()}
 
 

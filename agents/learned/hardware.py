@@ -51,7 +51,9 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _figure(part: Machine | Link) -> float:
-    return part.full_model_s if isinstance(part, Machine) else part.rate_bytes_per_s
+    if isinstance(part, Machine):
+        return part.full_model_s
+    return part.rate_bytes_per_s
 
 
 def hardware_of(scenario: Scenario, profile: Profile) -> Hardware:

@@ -115,7 +115,10 @@ def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
 def scorer_of(agent: BaseAlgorithm) -> CandidateScorer:
     """The candidate scorer of a PPO or DQN agent."""
     policy = agent.policy
-    scorer = policy.q_net.scorer if isinstance(policy, CandidateScoringDQNPolicy) else policy.scorer
+    if isinstance(policy, CandidateScoringDQNPolicy):
+        scorer = policy.q_net.scorer
+    else:
+        scorer = policy.scorer
     assert isinstance(scorer, CandidateScorer)
     return scorer
 

@@ -117,13 +117,17 @@ def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> 
 
 def split_actions(actions: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
     """Split actions [N] or [N, 2] into decisions [N] and indices of tau [N] or None."""
-    return (actions, None) if actions.ndim == 1 else (actions[:, 0], actions[:, 1])
+    if actions.ndim == 1:
+        return (actions, None)
+    return (actions[:, 0], actions[:, 1])
 
 
 def best_fixed_tau(held_out: HeldOut) -> HeldOut:
     """The same episodes, with the initial tau that costs least as a fixed one with the queue price.  Unchanged without a training job."""
     costs = _fixed_tau_costs(held_out)
-    return held_out.with_first_tau(min(costs, key=costs.__getitem__)) if costs else held_out
+    if costs:
+        return held_out.with_first_tau(min(costs, key=costs.__getitem__))
+    return held_out
 
 
 def _fixed_tau_costs(held_out: HeldOut) -> dict[int, float]:

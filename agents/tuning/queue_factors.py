@@ -103,7 +103,10 @@ def tuned_fleet_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> tuple[QueueFactors, FleetFactors]:
     """The same for a scenario with several devices."""
-    effort = _SLOW if event_driven_features(scenario) else msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
+    if event_driven_features(scenario):
+        effort = _SLOW
+    else:
+        effort = msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
     num_episodes, num_final = (scenario.episodes_like(num) for num in (effort.num_episodes, effort.num_final))
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions

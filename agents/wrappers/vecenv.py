@@ -82,7 +82,10 @@ class SB3VecEnv(VecEnv):
         if "final_obs" in vector_infos:
             last = vector_infos["final_obs"]
             for index in np.flatnonzero(dones):
-                one = {name: array[index] for name, array in last.items()} if isinstance(last, dict) else last[index]
+                if isinstance(last, dict):
+                    one = {name: array[index] for name, array in last.items()}
+                else:
+                    one = last[index]
                 infos[index] |= {"terminal_observation": one, "TimeLimit.truncated": bool(truncated[index])}
         return features, rewards.astype(np.float32), dones, infos
 

@@ -149,7 +149,9 @@ def read_answer(
 def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
     if outcome.exit is None:
         return ""
-    return manifest.models[outcome.exit] if manifest.models else manifest.model
+    if manifest.models:
+        return manifest.models[outcome.exit]
+    return manifest.model
 
 
 def _computed_on(outcome: Outcome, manifest: Manifest) -> str:
@@ -166,7 +168,10 @@ def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[Cla
     shares = class_probabilities(manifest, outputs)
     if shares is None:
         return ()
-    count = np.count_nonzero(shares >= MIN_LABEL_PROBABILITY) if manifest.answer == LABELS else NUM_CLASSES
+    if manifest.answer == LABELS:
+        count = np.count_nonzero(shares >= MIN_LABEL_PROBABILITY)
+    else:
+        count = NUM_CLASSES
     return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
 
 
@@ -177,7 +182,10 @@ def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInp
         return ()
     if sent.picture_size is not None:
         frame = manifest.frame
-        found = outputs[0].copy() if has_objects else find_objects(outputs, manifest.reading, (frame.height, frame.width))
+        if has_objects:
+            found = outputs[0].copy()
+        else:
+            found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
         found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size, clip=has_objects != "all")
     else:
         is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])

@@ -162,7 +162,9 @@ class AsyncClient:
 
     async def _model(self, options: RequestOptions, *, fresh: bool = False) -> ServedModel:
         asking = self._submitter.model(options, fresh=fresh)
-        return asking.result() if asking.done() else await asyncio.wrap_future(asking)
+        if asking.done():
+            return asking.result()
+        return await asyncio.wrap_future(asking)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
         """As `Client.infer`.  Do not change the data until it returns.  If it is cancelled, the nodes still finish the request."""

@@ -55,7 +55,10 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         return _from_content(bytes(data), manifest, is_drawing)
     if isinstance(data, Image.Image):
         return _from_image(data, manifest, is_drawing)
-    by_name = {str(name): tensor for name, tensor in data.items()} if isinstance(data, Mapping) else {"input": data}
+    if isinstance(data, Mapping):
+        by_name = {str(name): tensor for name, tensor in data.items()}
+    else:
+        by_name = {"input": data}
     given = in_order(by_name, manifest.input_names, "the request")
     first = _as_array(given[0])
     if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
@@ -72,7 +75,9 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
     """Whether a picture is prepared as a drawing.  `ink` as in `to_input`."""
-    return manifest.dataset == DRAWINGS if ink is None else ink
+    if ink is None:
+        return manifest.dataset == DRAWINGS
+    return ink
 
 
 # ---------------------------------------------------------------- files
@@ -83,7 +88,9 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
         return _from_sound(path, manifest)
     if not is_array_file(path):
         _check_takes_pictures(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
-        return RequestInput([load_drawing(path, manifest.input)]) if is_drawing else _from_picture_file(read_file(path), manifest)
+        if is_drawing:
+            return RequestInput([load_drawing(path, manifest.input)])
+        return _from_picture_file(read_file(path), manifest)
     found = read_arrays(path, manifest.input_names)
     columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
     count = len(columns[0])
@@ -107,7 +114,10 @@ def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
     """All samples if the model takes any number of them, else as many as it takes."""
     samples = read_samples(file, manifest.sampling_rate_hz)
     whole = (*manifest.input.shape[:-1], len(samples))
-    shape = whole if manifest.own_inputs and manifest.own_inputs[0].allows(whole) else manifest.input.shape
+    if manifest.own_inputs and manifest.own_inputs[0].allows(whole):
+        shape = whole
+    else:
+        shape = manifest.input.shape
     tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
     if tensor.size >= len(samples):
         return RequestInput([tensor])
@@ -161,7 +171,9 @@ def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
 
 def _crop_notes(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
     share = manifest.frame.seen_share(width, height)
-    return (f"the model saw only the centre, {share:.0%} of the picture",) if share < 0.995 else ()
+    if share < 0.995:
+        return (f"the model saw only the centre, {share:.0%} of the picture",)
+    return ()
 
 
 def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the arrays") -> None:
@@ -176,7 +188,9 @@ def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the array
 def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
     """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
     are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
-    return manifest.own_inputs if manifest.own_inputs and not are_pixels else manifest.input_types
+    if manifest.own_inputs and not are_pixels:
+        return manifest.own_inputs
+    return manifest.input_types
 
 
 def _as_array(data: Any) -> np.ndarray:
@@ -199,7 +213,10 @@ def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     may_be_pixels = hasattr(data, "dtype") or manifest.pictures is not None
     fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
-        hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`" if manifest.pictures is not None else ""
+        if manifest.pictures is None:
+            hint = ""
+        else:
+            hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`"
         raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
     return to_message(fitted)
 

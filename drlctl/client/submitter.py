@@ -188,7 +188,9 @@ class Submitter:
             named = self._versions.get(version)
             if named is not None and named.manifest.model == known.manifest.model:
                 return _done(named)
-        return self._ask_aside(name) if (fresh or version) and self._may_ask_again else _done(known)
+        if (fresh or version) and self._may_ask_again:
+            return self._ask_aside(name)
+        return _done(known)
 
     @property
     def _may_ask_again(self) -> bool:

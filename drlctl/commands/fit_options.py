@@ -130,7 +130,10 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
     from drlctl.runtime.errors import InvalidConfig
 
     scenario = load_scenario(name_or_path)
-    first_cut = ["fit.cut=1"] if as_settings(architecture="split")[0] in settings and not scenario.fit.cut else []
+    if as_settings(architecture="split")[0] in settings and not scenario.fit.cut:
+        first_cut = ["fit.cut=1"]
+    else:
+        first_cut = []
     scenario = with_settings(scenario, [*first_cut, *settings])
     job = scenario.fit
     num_edges = scenario.topology.num_edges

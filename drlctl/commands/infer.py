@@ -164,7 +164,10 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoRetu
     if as_json:
         print_json({"requests": number, "missed": number - len(latencies_s), "p50_s": p50_s, "p95_s": p95_s})
     else:
-        latency = f"; latency: median {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms" if latencies_s else ""
+        if latencies_s:
+            latency = f"; latency: median {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms"
+        else:
+            latency = ""
         print_text(f"{number} requests, {number - len(latencies_s)} missed{latency}")
     raise typer.Exit(0 if latencies_s else 1)
 
@@ -179,7 +182,9 @@ def _describe(tensors: Mapping[str, np.ndarray]) -> list[dict[str, object]]:
 
 def _range(tensor: np.ndarray) -> tuple[float, ...]:
     """The lowest and the highest value; nothing for texts and empty tensors."""
-    return (float(tensor.min()), float(tensor.max())) if tensor.size and tensor.dtype.kind != "U" else ()
+    if tensor.size and tensor.dtype.kind != "U":
+        return (float(tensor.min()), float(tensor.max()))
+    return ()
 
 
 def _values(tensor: np.ndarray) -> str:

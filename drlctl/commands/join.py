@@ -151,9 +151,10 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
 
     kept = FirstBoot() if given.token else read_first_boot(folder)
     token = given.token or kept.token
-    known = (
-        join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller) if token else read_machine(folder)
-    )
+    if token:
+        known = join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller)
+    else:
+        known = read_machine(folder)
     if known is None:
         raise InvalidInput(
             f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"

@@ -199,7 +199,9 @@ def print_entry(entry: Entry, wide: bool) -> None:
 
 def _origin(entry: Entry) -> str:
     """Of a model without a specification."""
-    return f"task of {', '.join(entry.manifest.models)}" if entry.manifest is not None and entry.manifest.models else "added as a folder"
+    if entry.manifest is not None and entry.manifest.models:
+        return f"task of {', '.join(entry.manifest.models)}"
+    return "added as a folder"
 
 
 def _training(spec: ModelSpec) -> str:
@@ -217,7 +219,10 @@ def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: boo
     accuracy = variant.accuracy.get("test", ()) if has_labels else ()
     rows = []
     for number, specs in enumerate(variant.cuts):
-        seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}" if number < len(variant.stage_reference_s) else ""
+        if number < len(variant.stage_reference_s):
+            seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}"
+        else:
+            seconds = ""
         leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
         exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
         rows.append((str(number), f"{variant.cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
@@ -239,7 +244,9 @@ def _listed(entry: Entry) -> tuple[str, ...]:
 def _inputs(entry: Entry) -> dict[str, TensorSpec]:
     if entry.manifest is not None:
         return dict(zip(entry.manifest.input_names, entry.manifest.inputs, strict=False))
-    return entry.spec.inputs if entry.spec is not None else {}
+    if entry.spec is None:
+        return {}
+    return entry.spec.inputs
 
 
 def _describe(spec: TensorSpec) -> str:

@@ -164,7 +164,9 @@ NameOption = Annotated[str | None, typer.Option("--name", help="Name of the run'
 
 def split_names(text: str) -> tuple[str, ...]:
     """Read `fp32,int8`; an empty text has no names."""
-    return tuple(part.strip() for part in text.split(",")) if text else ()
+    if text:
+        return tuple(part.strip() for part in text.split(","))
+    return ()
 
 
 def as_options(settings: Sequence[str] | None) -> str:

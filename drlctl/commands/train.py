@@ -78,7 +78,10 @@ def command(
             "it needs --site, and --set may change only `training.`; see `drlctl release --set`", param_hint="--release"
         )
     found = measure_site(scenario, model, settings) if site else None
-    chosen = found.pair.scenario if found is not None else load_scenario(scenario or "congested", settings=settings)
+    if found is not None:
+        chosen = found.pair.scenario
+    else:
+        chosen = load_scenario(scenario or "congested", settings=settings)
     config = config_of(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     from drlctl.agents.tuning.queue_factors import with_queue_factors

@@ -41,7 +41,9 @@ class LoadedRelease:
     def find_policy(self, origin: DecisionOrigin) -> ModelPolicy | None:
         """The policy that had this request; None if it is not of this release."""
         policy = self.policies.get(origin.observation.model)
-        return policy if policy is not None and policy.digest == origin.digest else None
+        if policy is not None and policy.digest == origin.digest:
+            return policy
+        return None
 
 
 class Candidate:
@@ -82,7 +84,9 @@ class Candidate:
     @property
     def phase(self) -> Literal["fetching", "trial"]:
         """How far it is."""
-        return "fetching" if self.trial is None else "trial"
+        if self.trial is None:
+            return "fetching"
+        return "trial"
 
     @property
     def counted_at_s(self) -> float:
@@ -105,7 +109,10 @@ class Candidate:
         if self.trial is None or model not in self._tested:
             return
         self._counted_at_s[device] = at_s
-        comparer = self.loaded.comparers[model] if self.loaded.find_policy(origin) else self._tested[model]
+        if self.loaded.find_policy(origin):
+            comparer = self.loaded.comparers[model]
+        else:
+            comparer = self._tested[model]
         cost = comparer.cost(ended)
         if ended.status == "ok":
             cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)

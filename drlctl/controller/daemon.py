@@ -362,4 +362,6 @@ class Daemon:
 def _for_others(address: str) -> str:
     """The address of a page, with this host's name in place of one that means all its interfaces."""
     scheme, _, place = address.partition("://")
-    return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}" if is_wildcard(address) else address
+    if is_wildcard(address):
+        return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}"
+    return address

@@ -146,7 +146,10 @@ class History:
         """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time that they cover."""
         now_s = self.clock()
         latest = self.latest.copy()
-        recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S) if len(latest) == latest.maxlen else RECENT_S
+        if len(latest) == latest.maxlen:
+            recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S)
+        else:
+            recent_s = RECENT_S
         return list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))), recent_s
 
     def points(self) -> list[Point]:

@@ -93,4 +93,6 @@ def _load(job: _Job) -> tuple[_Job, Proposal | DrlctlError] | None:
         return job, exc
     except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
         return job, InvalidRelease(f"it cannot be used: {type(exc).__name__}: {exc}")
-    return (job, proposal) if proposal is not None else None
+    if proposal is None:
+        return None
+    return (job, proposal)

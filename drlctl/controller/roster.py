@@ -20,12 +20,16 @@ class Sender(NamedTuple):
     @property
     def bound_name(self) -> str:
         """The name of its key.  Empty if it may name itself: without keys, or with the controller's own, which may do everything."""
-        return "" if self.holder is None or self.holder.is_self else self.holder.name
+        if self.holder is None or self.holder.is_self:
+            return ""
+        return self.holder.name
 
     @property
     def device_id(self) -> str:
         """The same for all connections of a key with a bound name."""
-        return self.holder.key if self.holder is not None and self.bound_name else f"connection {self.connection.hex()}"
+        if self.holder is not None and self.bound_name:
+            return self.holder.key
+        return f"connection {self.connection.hex()}"
 
 
 @dataclass(slots=True)

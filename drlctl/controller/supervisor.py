@@ -125,7 +125,9 @@ class Supervisor:
         text = f"{candidate.name} is on trial: {candidate.trial.num_rounds} rounds are measured, and it needs {NUM_PAIRS} to {MAX_PAIRS}"
         if not self.devices:
             return f"{text}; it waits for a device"
-        return f"{text}; it waits for requests on {_listed(candidate.silent)}" if candidate.silent else text
+        if candidate.silent:
+            return f"{text}; it waits for requests on {_listed(candidate.silent)}"
+        return text
 
     @property
     def goals(self) -> tuple[GoalSummary, ...]:

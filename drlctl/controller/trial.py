@@ -174,7 +174,9 @@ class Trial:
             return voter.vote
         if voter.vote is not None:
             return Vote(voter.vote.is_for, voter.vote.reason)
-        return Vote(False, "it could decide too few of the requests") if voter.num_reported >= LEFT_OUT_REQUESTS else None
+        if voter.num_reported >= LEFT_OUT_REQUESTS:
+            return Vote(False, "it could decide too few of the requests")
+        return None
 
 
 def _rank_vote(vote: Vote | None) -> int:
@@ -211,4 +213,6 @@ def is_candidates(turn: int) -> bool:
 
 def _limited(cost: float, highest: float) -> float:
     """A cost that is not a number counts as the highest."""
-    return max(cost, 0.0) if cost < highest else highest
+    if cost < highest:
+        return max(cost, 0.0)
+    return highest

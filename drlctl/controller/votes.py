@@ -56,7 +56,9 @@ class Totals(msgspec.Struct):
     @property
     def mean_cost(self) -> float:
         """Infinite without a request."""
-        return self.cost / self.num_requests if self.num_requests else math.inf
+        if self.num_requests:
+            return self.cost / self.num_requests
+        return math.inf
 
 
 class TurnPair(msgspec.Struct, array_like=True):

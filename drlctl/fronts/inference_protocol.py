@@ -88,7 +88,10 @@ def metadata(manifest: Manifest) -> dict[str, object]:
 
 
 def _described(tensor: TensorType) -> dict[str, Any]:
-    shape = [-1] if tensor.shape is None else [-1 if extent is None else extent for extent in tensor.shape]
+    if tensor.shape is None:
+        shape = [-1]
+    else:
+        shape = [-1 if extent is None else extent for extent in tensor.shape]
     return {"name": tensor.name, "datatype": DATATYPE_NAMES[tensor.dtype], "shape": shape}
 
 
@@ -181,11 +184,16 @@ def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> 
 
 def _read_file(given: _Input, binary: memoryview | None) -> bytes:
     """A picture or a sound is one element, which JSON has in Base64."""
-    files = _decode(given.data, list[str], f"input {given.name!r}") if binary is None else _elements(binary)
+    if binary is None:
+        files = _decode(given.data, list[str], f"input {given.name!r}")
+    else:
+        files = _elements(binary)
     if len(files) != 1 or math.prod(given.shape) != 1:
         raise InvalidTensor(f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the shape {list(given.shape)}")
     try:
-        return base64.b64decode(files[0], validate=True) if isinstance(files[0], str) else files[0]
+        if isinstance(files[0], str):
+            return base64.b64decode(files[0], validate=True)
+        return files[0]
     except ValueError as exc:
         raise InvalidTensor(f"input {given.name!r} must have its file in Base64: {exc}") from exc
 
@@ -271,7 +279,10 @@ def _classification(tensor: np.ndarray, count: int, classes: Sequence[str], is_b
     if tensor.dtype.kind == "U" or not tensor.size:
         raise InvalidInput(f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}")
     rows = tensor.reshape(len(tensor) if is_batch else 1, -1)
-    names = dict(enumerate(f":{name}" for name in classes)) if len(classes) == rows.shape[1] else {}
+    if len(classes) == rows.shape[1]:
+        names = dict(enumerate(f":{name}" for name in classes))
+    else:
+        names = {}
     form = "f" if tensor.dtype.kind == "f" else "d"
 
     def list_largest(row: np.ndarray) -> list[str]:

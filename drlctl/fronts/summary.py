@@ -10,7 +10,10 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 def findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
     """The classes or objects, or the outputs of another kind of model, and the parts of the input that the model did not get."""
-    outputs = {} if manifest.answer in (CLASS, LABELS, BOXES) else {"outputs": encode_outputs(answer.tensors, None, manifest).described}
+    if manifest.answer in (CLASS, LABELS, BOXES):
+        outputs = {}
+    else:
+        outputs = {"outputs": encode_outputs(answer.tensors, None, manifest).described}
     return {
         "answer": answer.answer,
         "confidence": answer.confidence,

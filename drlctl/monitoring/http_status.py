@@ -220,7 +220,9 @@ def _given_token(request: Request) -> bytes:
     """The bearer token, or the password for which a browser has asked its user; empty without one."""
     scheme, _, value = request.headers.get("authorization", "").partition(" ")
     if scheme != "Basic":
-        return value.encode() if scheme == "Bearer" else b""
+        if scheme == "Bearer":
+            return value.encode()
+        return b""
     try:
         return base64.b64decode(value).partition(b":")[2]
     except ValueError:
@@ -228,4 +230,6 @@ def _given_token(request: Request) -> bytes:
 
 
 def _health(good: bool, otherwise: str) -> Response:
-    return PlainTextResponse("ok\n") if good else PlainTextResponse(f"{otherwise}\n", 503)
+    if good:
+        return PlainTextResponse("ok\n")
+    return PlainTextResponse(f"{otherwise}\n", 503)

@@ -32,7 +32,9 @@ def label_of(names: Iterable[str]) -> str:
     """Names in short, such as `48 x camera, phone`."""
     kinds = grouped(names)
     label = ", ".join(f"{len(same)} x {kind_of(same[0])}" if len(same) > 1 else same[0] for same in kinds[:NAMED])
-    return f"{label} and {sum(map(len, kinds[NAMED:]))} more" if kinds[NAMED:] else label
+    if kinds[NAMED:]:
+        return f"{label} and {sum(map(len, kinds[NAMED:]))} more"
+    return label
 
 
 def route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Mapping[str, int]]) -> RouteMap:

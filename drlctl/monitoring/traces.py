@@ -93,7 +93,9 @@ def endpoint_of(url: str) -> str:
         raise InvalidConfig(expected) from exc
     if not is_valid:
         raise InvalidConfig(expected)
-    return url if parts.path.strip("/") else parts._replace(path="/v1/traces").geturl()
+    if parts.path.strip("/"):
+        return url
+    return parts._replace(path="/v1/traces").geturl()
 
 
 class Traces:

@@ -178,7 +178,9 @@ def page_address(members: Members) -> str:
     """The address of the live page, for a browser on another host."""
     host, port = parse_host_port(members.http)
     host = members.public_hosts[0] if is_wildcard(f"http://{members.http}") else host
-    return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+    if ":" in host:
+        return f"https://[{host}]:{port}"
+    return f"https://{host}:{port}"
 
 
 def edge_address(folder: Path, name: str) -> str:

@@ -190,7 +190,9 @@ class SiteConfigurator:
 def http_address(machine: Machine) -> str:
     """HOST:PORT of the node's pages; empty for none."""
     default = DEVICE_HTTP if machine.membership.tier == "device" else ""
-    return default if machine.options.http is None else machine.options.http
+    if machine.options.http is None:
+        return default
+    return machine.options.http
 
 
 def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:

@@ -48,7 +48,10 @@ def release_trained(
     if not version.comparison.is_better:
         raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
     releases = ReleaseFolder(site)
-    served = releases.read(number).release.versions.get(version.model) if (number := releases.present()) else None
+    if number := releases.present():
+        served = releases.read(number).release.versions.get(version.model)
+    else:
+        served = None
     if served not in (None, version.old_version, version.version):
         raise InvalidRelease(
             f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
@@ -90,7 +93,10 @@ def end_of(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int
     if state.order_id < order.id or view.candidate == order.number:
         return None
     if view.present != order.number:
-        reason = view.news if state.order_id == order.id else f"release {order.number} is withdrawn: a later order has replaced it"
+        if state.order_id == order.id:
+            reason = view.news
+        else:
+            reason = f"release {order.number} is withdrawn: a later order has replaced it"
         return RolloutEnd(release=order.number, result="withdrawn", reason=reason, rollout=view)
     if not (view.behind or num_gone):
         return RolloutEnd(release=order.number, result="everywhere", reason=view.news, rollout=view)

@@ -103,7 +103,10 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     """The status of these processes, with their own names where they answer."""
     named: dict[str, StatusReport | ControllerReport | Silent] = {}
     for given, report in processes.items():
-        name = report.name if isinstance(report, StatusReport) else "controller" if isinstance(report, ControllerReport) else given
+        if isinstance(report, StatusReport):
+            name = report.name
+        else:
+            name = "controller" if isinstance(report, ControllerReport) else given
         named[given if name in named else name] = report
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     asked = {name: report.goals for name, report in named.items() if isinstance(report, StatusReport) and report.tier == "device"}

@@ -88,16 +88,23 @@ def _route_lines(routes: RouteMap) -> list[str]:
         used = [f"{edge} {number / total:.0%}" if total else edge for edge, number in group.sent.items()]
         lines.append(f"{group.label} -> {', '.join(used) or 'no edge'}" + (f"; LOST: {', '.join(group.lost)}" if group.lost else ""))
     rest = routes.num_devices - sum(group.num_devices for group in routes.groups)
-    return [*lines, f"{rest} more devices have other routes"] if rest else lines
+    if rest:
+        return [*lines, f"{rest} more devices have other routes"]
+    return lines
 
 
 def _clipped(label: str) -> str:
-    return label if len(label) <= LABEL_CHARS else f"{label[: LABEL_CHARS - 13]}...{label[-10:]}"
+    if len(label) <= LABEL_CHARS:
+        return label
+    return f"{label[: LABEL_CHARS - 13]}...{label[-10:]}"
 
 
 def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
     """The addresses of the edges that a device knows, if it is the only one; or where the service of an edge is."""
-    lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"] if node.moved_to else []
+    if node.moved_to:
+        lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"]
+    else:
+        lines = []
     for edge in sorted(node.edges, key=lambda edge: edge.state != IN_USE) if is_alone else ():
         which = f"{edge.name or 'an edge'} at {split_address(edge.address)[0]}"
         lines.append(f"{node.name} uses {which}" if edge.state == IN_USE else f"{node.name} knows {which}: {edge.state}")
@@ -206,7 +213,9 @@ def _answers(devices: Sequence[StatusReport], since: str) -> list[str]:
 def _quantile(numbers: Sequence[int], share: float) -> str:
     """The bound of the histogram's buckets below which this share of the latencies lies."""
     index = next(index for index, total in enumerate(itertools.accumulate(numbers)) if total >= share * sum(numbers))
-    return _time(LATENCY_BOUNDS_S[index]) if index < len(LATENCY_BOUNDS_S) else f"more than {_time(LATENCY_BOUNDS_S[-1])}"
+    if index < len(LATENCY_BOUNDS_S):
+        return _time(LATENCY_BOUNDS_S[index])
+    return f"more than {_time(LATENCY_BOUNDS_S[-1])}"
 
 
 def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
@@ -263,4 +272,6 @@ def _counts(by_reason: dict[str, int]) -> str:
 
 
 def _time(seconds: float) -> str:
-    return f"{seconds:.3g} s" if seconds >= 1 else f"{seconds * 1e3:.3g} ms"
+    if seconds >= 1:
+        return f"{seconds:.3g} s"
+    return f"{seconds * 1e3:.3g} ms"

@@ -44,7 +44,9 @@ MAX_OUTCOMES = 1000
 def _find_file(target: str) -> str:
     """The path in `AGENT.zip` or `FILE.py:Class`; empty for any other name."""
     path = target.rpartition(":")[0] or target
-    return path if path.endswith((AGENT_SUFFIX, ".py")) else ""
+    if path.endswith((AGENT_SUFFIX, ".py")):
+        return path
+    return ""
 
 
 def name_chooser(target: str) -> str:

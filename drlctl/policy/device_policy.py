@@ -60,7 +60,9 @@ class RunningPolicy:
     def failure(self) -> str:
         """The last error, if the policy has lately failed often; else empty."""
         errors = [error for error in self._errors if error]
-        return errors[-1] if len(errors) > MAX_FAILED else ""
+        if len(errors) > MAX_FAILED:
+            return errors[-1]
+        return ""
 
     def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
         """Choose only what this allows.  A class or an agent keeps its catalogue, and the fallback replaces what is not allowed."""
@@ -120,7 +122,9 @@ class RunningPolicy:
         self._errors.append(text)
         if isinstance(error, TimeoutError):
             return "late_decision"
-        return "bad_decision" if isinstance(error, InvalidDecision) else "no_decision"
+        if isinstance(error, InvalidDecision):
+            return "bad_decision"
+        return "no_decision"
 
 
 class PolicyLoader:

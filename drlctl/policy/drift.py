@@ -102,7 +102,9 @@ class _Samples:
         return self._samples[-1][0]
 
     def median(self) -> Times | None:
-        return statistics.median_low(self._samples)[2] if len(self._samples) >= MIN_SAMPLES else None
+        if len(self._samples) >= MIN_SAMPLES:
+            return statistics.median_low(self._samples)[2]
+        return None
 
 
 class DriftWatch:
@@ -266,7 +268,9 @@ class DriftWatch:
         if not self._may_risk(tier):
             fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
             fits &= tier not in self.beyond or self._has_answered.get(tier, True)
-        return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())] if fits.any() else None
+        if fits.any():
+            return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())]
+        return None
 
     def _may_risk(self, tier: Tier) -> bool:
         """Whether a drifted tier has had its pause, or was fast again at its last request."""

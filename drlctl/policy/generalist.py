@@ -62,7 +62,10 @@ def generalist_for(profile: Profile, scenario: Scenario | None = None, created_a
 def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
     every = build_all_decisions(profile, scenario)
-    allowances = (Allowance(0.0), scenario.allowance) if scenario.allowance.watched_share else ()
+    if scenario.allowance.watched_share:
+        allowances = (Allowance(0.0), scenario.allowance)
+    else:
+        allowances = ()
     subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]
     return catalogue_for_any_machines(every, subsets)
 
@@ -130,7 +133,9 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
         log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)
     if techniques.early_exit and not any(decision.early_exit for decision in useful):
         log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits within the allowed losses", profile.model)
-    return every.restrict(useful) if useful else every
+    if useful:
+        return every.restrict(useful)
+    return every
 
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:

@@ -49,7 +49,9 @@ def read_description(site: Path) -> str:
     number = folder.coming()[0] or folder.present()
     if not number:
         copy = site / COPY_NAME
-        return copy.read_text(encoding="utf-8") if copy.exists() else ""
+        if copy.exists():
+            return copy.read_text(encoding="utf-8")
+        return ""
     return folder.read(number).release.description
 
 

@@ -32,4 +32,6 @@ def save_first_boot(folder: Path, arguments: FirstBoot) -> None:
 def read_first_boot(folder: Path) -> FirstBoot:
     """The kept arguments; empty ones if there are none.  Raises InvalidConfig."""
     path = folder / FIRST_BOOT_NAME
-    return read_json(path, FirstBoot, "a token", error=InvalidConfig, fix="flash the card again") if path.exists() else FirstBoot()
+    if path.exists():
+        return read_json(path, FirstBoot, "a token", error=InvalidConfig, fix="flash the card again")
+    return FirstBoot()

@@ -64,7 +64,9 @@ class Invitation(msgspec.Struct, kw_only=True):
             return "was revoked"
         if len(self.used_by) >= self.max_uses:
             return f"was used by {', '.join(self.used_by[:3])}" + (" and others" if len(self.used_by) > 3 else "")
-        return f"expired at {time_text(self.expires_at_s)}" if now_s >= self.expires_at_s else ""
+        if now_s >= self.expires_at_s:
+            return f"expired at {time_text(self.expires_at_s)}"
+        return ""
 
 
 class Members(msgspec.Struct, kw_only=True):
@@ -143,7 +145,9 @@ class Members(msgspec.Struct, kw_only=True):
         return member
 
     def _get_list(self, tier: MemberKind) -> list[Member]:
-        return self.machines if tier in TIERS else self.people
+        if tier in TIERS:
+            return self.machines
+        return self.people
 
     def remove(self, name: str) -> Member:
         """Remove a machine or a person, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""

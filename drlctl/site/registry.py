@@ -100,7 +100,9 @@ class Registry:
         if self._place(machine) != machine.place:
             self._state = None
         self.confirm(machine.key, query.number)
-        return None if self.is_ahead(machine.key) else membership
+        if self.is_ahead(machine.key):
+            return None
+        return membership
 
     def confirm(self, key: str, number: int) -> None:
         """A machine has the membership with this number."""
@@ -138,9 +140,14 @@ class Registry:
             return REMOVED
         if not sender.is_trusted:
             return "this key may only ask to join"
-        claimed = "device" if isinstance(message, DeviceReport) else getattr(message, "tier", None)
+        if isinstance(message, DeviceReport):
+            claimed = "device"
+        else:
+            claimed = getattr(message, "tier", None)
         tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
-        return "" if claimed in (None, tier) else f"{sender.name} has joined as {tier}, not as {claimed}"
+        if claimed in (None, tier):
+            return ""
+        return f"{sender.name} has joined as {tier}, not as {claimed}"
 
     def follow(self, facts: SiteFacts) -> None:
         """Take in the facts and the addresses of this host.  Call it once a second."""
@@ -165,7 +172,10 @@ class Registry:
     def changes(self, *, only_servers: bool = False) -> list[tuple[bytes, Membership | Refused]]:
         """The memberships that have changed, each with its machine's connection."""
         self.refresh()
-        due = self._due & {server.key for server in self._servers.machines} if only_servers else self._due.copy()
+        if only_servers:
+            due = self._due & {server.key for server in self._servers.machines}
+        else:
+            due = self._due.copy()
         self._due -= due
         changes: list[tuple[bytes, Membership | Refused]] = []
         for key in due:
@@ -226,7 +236,9 @@ class Registry:
         _, query, source = self._followers[machine.key]
         if query.place is None or query.is_exact:
             return query.place or machine.place
-        return seen_from(query.place, source) if source else Place(port=query.place.port)
+        if source:
+            return seen_from(query.place, source)
+        return Place(port=query.place.port)
 
     def _membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self.members  # a device hears of no other device

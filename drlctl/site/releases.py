@@ -163,7 +163,9 @@ class ReleaseFolder:
         """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
         state = self.state()
         order = self.last_order()
-        return (order.number, order.mode) if order is not None and order.id > state.order_id else (state.view.candidate, state.mode)
+        if order is not None and order.id > state.order_id:
+            return (order.number, order.mode)
+        return (state.view.candidate, state.mode)
 
     # ------------------------------------------------------------ writing
 

@@ -97,7 +97,10 @@ def _cores() -> Check:
     usable = usable_processors()
     load = f", load {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else ""
     few = usable < MIN_CORES
-    fix = "device, edge and cloud share one core, so emulated tiers are slower than they should be" if few else ""
+    if few:
+        fix = "device, edge and cloud share one core, so emulated tiers are slower than they should be"
+    else:
+        fix = ""
     return Check(name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable{load}", fix=fix)
 
 
@@ -105,7 +108,10 @@ def _threads() -> Check:
     found = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
     many = any(value != "1" for value in found.values())
     detail = ", ".join(f"{name}={value}" for name, value in found.items()) or "one per process (drlctl's default)"
-    fix = "unset them: with more threads than cores, all processes are several times slower" if many else ""
+    if many:
+        fix = "unset them: with more threads than cores, all processes are several times slower"
+    else:
+        fix = ""
     return Check(name="threads", verdict="warn" if many else "ok", detail=detail, fix=fix)
 
 
@@ -143,7 +149,10 @@ def _echo(count: int) -> list[float]:
             while not dealer.send(to_frames(Ping(sequence=sequence))) and time.perf_counter() < until_s:
                 there.wait(0.01)  # not connected yet
             received = router.recv() if there.wait(ECHO_TIMEOUT_S) else None
-            answer = dealer.recv() if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S) else None
+            if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S):
+                answer = dealer.recv()
+            else:
+                answer = None
             if answer is None or from_frames(answer)[0] != Ping(sequence=sequence):
                 raise OSError(f"echo {sequence} did not come back within {ECHO_TIMEOUT_S:g} s")
             seconds.append(time.perf_counter() - started_s)
@@ -174,7 +183,10 @@ def _models() -> Check:
             return Check(name="models", verdict="warn", detail=str(exc), fix=f"remove {path.parent}; it is built again when needed")
         found.append(f"{manifest.model} ({', '.join(sorted(manifest.variants))})")
     kinds = Counter(found)  # a model is there again for each change of its code or options
-    fix = "" if found else "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra train)"
+    if found:
+        fix = ""
+    else:
+        fix = "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra train)"
     return Check(name="models", verdict="ok" if found else "warn", detail=_counted(kinds) or "none", fix=fix)
 
 

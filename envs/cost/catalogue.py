@@ -116,7 +116,10 @@ def always_included(cost_model: CostModel) -> list[int]:
     These are the full reference model on each tier, and each of its early exits on the device.
     """
     variants = {decision.variant for decision in cost_model.decisions}
-    reference = REFERENCE_VARIANT if REFERENCE_VARIANT in variants else cost_model.decisions[0].variant
+    if REFERENCE_VARIANT in variants:
+        reference = REFERENCE_VARIANT
+    else:
+        reference = cost_model.decisions[0].variant
     ends = cost_model.exit_ends
     wanted = {(exit, (end, end)) for exit, end in enumerate(ends)} | {(len(ends) - 1, (0, ends[-1])), (len(ends) - 1, (0, 0))}
     plain = [i for i, d in enumerate(cost_model.decisions) if d.variant == reference and d.codec == "identity" and not d.early_exit]

@@ -55,7 +55,9 @@ class RequestComparer:
         if decision is None or observation.nodes[2].reachable or not 0 <= decision.exit < len(ends):
             return None
         p, q = decision.cuts
-        return replace(decision, cuts=(p, ends[decision.exit])) if p == q < ends[decision.exit] else None
+        if p == q < ends[decision.exit]:
+            return replace(decision, cuts=(p, ends[decision.exit]))
+        return None
 
     def _times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
         predictor = self._predictor(ended.decision)
@@ -64,7 +66,10 @@ class RequestComparer:
         model = predictor.cost_model
         path = _exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
-        more_bytes = observation.file_bytes - model.files.mean_bytes if model.files is not None and observation.file_bytes else 0.0
+        if model.files is not None and observation.file_bytes:
+            more_bytes = observation.file_bytes - model.files.mean_bytes
+        else:
+            more_bytes = 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         if observation.tensor_bytes:
             expected = [own_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
@@ -102,7 +107,10 @@ class RequestComparer:
         if (predictor := self._predictor(ended.decision)) is not None:
             model = predictor.cost_model
             path = _exit_path(predictor.cost_model, ended)
-            error = float(not ended.correct) if by_label and ended.correct is not None else model.expected_error[path]
+            if by_label and ended.correct is not None:
+                error = float(not ended.correct)
+            else:
+                error = model.expected_error[path]
             quantities = _Quantities(outcome, error)
             quantities.leakage = model.leakage[path]
             quantities.memory_bytes = int(model.memory_bytes[path])
@@ -121,4 +129,6 @@ class RequestComparer:
 
 def _exit_path(single: CostModel, ended: Ended) -> int:
     """Index of the request's exit path in the cost model of its decision; the last one if no exit answered."""
-    return single.exit_path_exit.index(ended.exit) if ended.exit in single.exit_path_exit else -1
+    if ended.exit in single.exit_path_exit:
+        return single.exit_path_exit.index(ended.exit)
+    return -1

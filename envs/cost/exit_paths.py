@@ -84,7 +84,10 @@ def decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
 def late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
     """The error rate of a task's first model among the examples that a decision takes to `exit`."""
     right = right_answers(profile, decision, 0, split)
-    leaves = np.minimum(profile.exits_taken(decision.variant, split), decision.exit) == exit if decision.early_exit else None
+    if decision.early_exit:
+        leaves = np.minimum(profile.exits_taken(decision.variant, split), decision.exit) == exit
+    else:
+        leaves = None
     return 1.0 - float(right[leaves].mean() if leaves is not None and leaves.any() else right.mean())
 
 

@@ -68,7 +68,10 @@ class FleetPrice:
 
     def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
         """[D, N] the seconds that other devices lose."""
-        jobs = np.zeros((3, len(raw))) if raw.contention is None else np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
+        if raw.contention is None:
+            jobs = np.zeros((3, len(raw)))
+        else:
+            jobs = np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := machine_factors(self._cost_model, raw)) is not None:

@@ -176,7 +176,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     def cores(self, tier: Tier) -> Cores:
         """The cores of a tier."""
-        return self.tier_cores[TIERS.index(tier)] if self.tier_cores is not None else Cores()
+        if self.tier_cores is None:
+            return Cores()
+        return self.tier_cores[TIERS.index(tier)]
 
     def fits_version(self, version: str) -> bool:
         """Whether it is for this version of the model.  An unknown version fits every other."""
@@ -353,7 +355,10 @@ def valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) ->
 
 def _codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int) -> tuple[str, ...]:
     """The codecs that change what is sent at these cuts, after identity."""
-    for_tensors = techniques.codecs if not profile.is_input(last_cut) or profile.files is None else ("identity",)
+    if not profile.is_input(last_cut) or profile.files is None:
+        for_tensors = techniques.codecs
+    else:
+        for_tensors = ("identity",)
     measured = profile.variants[variant].codecs
     return for_tensors + tuple(codec for codec in techniques.picture_codecs if profile.is_input(first_cut) and codec in measured)
 
@@ -430,7 +435,9 @@ def _find_reference_times(profile: Profile) -> dict[str, tuple[float, ...]]:
 
 def _tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores, Cores] | None:
     device, edge, cloud = (profile.cores(scenario.topology, tier) for tier in TIERS)
-    return None if device == edge == cloud == Cores() else (device, edge, cloud)
+    if device == edge == cloud == Cores():
+        return None
+    return (device, edge, cloud)
 
 
 def _joules(profile: Profile, decisions: Sequence[Decision], owners: Sequence[int], exits: Sequence[int]) -> tuple[float, ...]:

@@ -272,7 +272,10 @@ class Predictor:
             timeline.waking[:] = 0.0
         if timeline.inputs.has_machines:
             mean_joules, per_byte = self._computing_joules
-            joules = mean_joules if timeline.more_bytes is None else mean_joules + per_byte * timeline.more_bytes
+            if timeline.more_bytes is None:
+                joules = mean_joules
+            else:
+                joules = mean_joules + per_byte * timeline.more_bytes
             timeline.waking += joules * (timeline.inputs["device_time"] - 1)
         if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
@@ -311,7 +314,10 @@ class Predictor:
         prices[2] *= np.minimum(EDGE_ALONE + EDGE_PER_LOAD * timeline.inputs["mean_neighbours_load"], 1.0)
         if raw is None or raw.contention is None:
             return timeline.cost, timeline.cost + _of_later(timeline, prices)
-        of_fleet = factors[3:] if factors is not None and len(factors) > 3 else self._fleet.factors
+        if factors is not None and len(factors) > 3:
+            of_fleet = factors[3:]
+        else:
+            of_fleet = self._fleet.factors
         crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
         cost = timeline.cost + second * self._fleet.of_others(raw, of_fleet)
         margin = margin_of(raw.contention, crowd, of_fleet)
@@ -334,7 +340,9 @@ class Predictor:
         edge = raw.edge_reachable > 0
         cloud = raw.cloud_reachable > 0
         allowed: BoolArray = ((edge | self._without_uplink) & (cloud | self._without_wan)).T
-        return allowed if raw.max_similarity is None else allowed & (self.cost_model.known_similarity <= raw.max_similarity[:, None])
+        if raw.max_similarity is None:
+            return allowed
+        return allowed & (self.cost_model.known_similarity <= raw.max_similarity[:, None])
 
     def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
         """bool [D, N]: the allowed decisions, without detours and hopeless ones.  At least one allowed decision remains.
@@ -422,7 +430,9 @@ class _FileEffects:
     def more_bytes(self, raw: RawState) -> FloatArray | None:
         """[N]; None if the states have no sizes of pictures."""
         input_bytes = raw.input_bytes
-        return None if input_bytes is None else np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
+        if input_bytes is None:
+            return None
+        return np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
 def price_delay(latency_per_s: float, per_miss: float | FloatArray, deadline_s: FloatArray) -> FloatArray:

@@ -111,12 +111,16 @@ SCHEMA = "3"
 
 def schema_of(cost_model: CostModel) -> str:
     """The name of the features that an `Encoder` of this cost model computes: their version, with `+job` beside a training job."""
-    return SCHEMA if cost_model.job is None else f"{SCHEMA}+job"
+    if cost_model.job is None:
+        return SCHEMA
+    return f"{SCHEMA}+job"
 
 
 def state_fields(cost_model: CostModel) -> tuple[Field, ...]:
     """The fields of the state: STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
-    return STATE_FIELDS if cost_model.job is None else (*STATE_FIELDS, *JOB_FIELDS)
+    if cost_model.job is None:
+        return STATE_FIELDS
+    return (*STATE_FIELDS, *JOB_FIELDS)
 
 
 class Features(NamedTuple):

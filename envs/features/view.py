@@ -77,4 +77,6 @@ def make_view(cost_model: CostModel, choice: ViewChoice) -> View:
     """The view of this choice.  Raises InvalidInput for an unknown feature."""
     if choice is None:
         return AllFeatures(cost_model)
-    return choice(cost_model) if callable(choice) else FlatFeatures(cost_model, choice)
+    if callable(choice):
+        return choice(cost_model)
+    return FlatFeatures(cost_model, choice)

@@ -85,7 +85,9 @@ class LiveEpisode:
 
     def index_of(self, wire_id: int) -> int | None:
         """The index of a request from its id on the wire; None if it is of another episode."""
-        return wire_id & ((1 << REQUEST_ID_BITS) - 1) if wire_id >> REQUEST_ID_BITS == self.number else None
+        if wire_id >> REQUEST_ID_BITS == self.number:
+            return wire_id & ((1 << REQUEST_ID_BITS) - 1)
+        return None
 
     def arrives_at_s(self, index: int) -> float:
         """Arrival of a request on the caller's clock."""
@@ -96,7 +98,9 @@ class LiveEpisode:
     def next_at_s(self) -> float:
         """Time of the next message on the caller's clock; minus infinity if the workload can resume, infinity if nothing is due."""
         if self._is_stopped:
-            return -math.inf if self._can_resume() else math.inf
+            if self._can_resume():
+                return -math.inf
+            return math.inf
         return min(self._next_request_at_s(), self._next_background_at_s())
 
     def take_request(self, at_s: float) -> DueRequest | None:
@@ -122,11 +126,15 @@ class LiveEpisode:
         return self._next_background - 1
 
     def _next_request_at_s(self) -> float:
-        return self.arrives_at_s(self._unsent[0]) if self._unsent else math.inf
+        if self._unsent:
+            return self.arrives_at_s(self._unsent[0])
+        return math.inf
 
     def _next_background_at_s(self) -> float:
         has_next = self._next_background < len(self.background_s)
-        return self.zero_s + float(self.background_s[self._next_background]) if has_next else math.inf
+        if has_next:
+            return self.zero_s + float(self.background_s[self._next_background])
+        return math.inf
 
     # ------------------------------------------------------------ receiving
 
@@ -145,7 +153,9 @@ class LiveEpisode:
         self._running.remove(index)
         self._undecided.discard(index)
         self.num_events += 1
-        return None if index in self._withdrawn else index
+        if index in self._withdrawn:
+            return None
+        return index
 
     # ------------------------------------------------------------ the agent
 
@@ -162,7 +172,9 @@ class LiveEpisode:
             question = self._questions.popleft()
             if at_s - question.at_s < self._budget_s:
                 self._asked = question
-        return self._asked.observation if self._asked is not None else None
+        if self._asked is None:
+            return None
+        return self._asked.observation
 
     def decide(self, decision: Decision, at_s: float) -> Decided | None:
         """The message with the agent's decision; None if its request is withdrawn, and takes the decision along when it is repeated."""

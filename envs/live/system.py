@@ -222,7 +222,9 @@ class LiveSystem:
 
     def job_report(self) -> JobReport | None:
         """See TrainingSystem."""
-        return self.job.report if self.job is not None else None
+        if self.job is None:
+            return None
+        return self.job.report
 
     def close(self) -> None:
         """End the thread, the job and the nodes, and close the sockets.  Further calls do nothing."""
@@ -366,7 +368,10 @@ class LiveSystem:
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
-        leakage = self._profile.leakage_of(outcome) if self._profile is not None else outcome.leakage
+        if self._profile is None:
+            leakage = outcome.leakage
+        else:
+            leakage = self._profile.leakage_of(outcome)
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged is not None:
             right = self._judged.is_right(answer, label) if answer else None

@@ -16,4 +16,6 @@ from drlctl.envs.simulation.supported import event_driven_features
 
 def simulator_class(scenario: Scenario) -> type[VectorSim | EventSim]:
     """The compiled simulator, unless the scenario uses a feature that it does not model.  Both take the same arguments."""
-    return EventSim if event_driven_features(scenario) else VectorSim
+    if event_driven_features(scenario):
+        return EventSim
+    return VectorSim

@@ -31,9 +31,9 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
         info = self.profiled[decision.variant]
         if not info.can_run(decision.cuts, self.end(decision)):
             return math.inf
-        return (
-            info.compute_s(tier, *self.stage_range(decision, tier)) if tier in info.runs else self.of_tier[tier].expected_s(decision, tier)
-        )
+        if tier in info.runs:
+            return info.compute_s(tier, *self.stage_range(decision, tier))
+        return self.of_tier[tier].expected_s(decision, tier)
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """True, because the simulator assumes that every segment can run batches."""
@@ -71,7 +71,10 @@ def _pictures(profile: Profile, tier: Tier) -> PictureInput | None:
 def _variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
     num_exits = len(profile.exit_ends)
     taken = info.exit_taken.get(split, "")
-    counts = np.bincount([int(exit) for exit in taken], minlength=num_exits) if taken else np.zeros(num_exits)
+    if taken:
+        counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
+    else:
+        counts = np.zeros(num_exits)
     inputs = input_spec or _bytes_spec(info.cut_bytes[0])
     return VariantInfo(
         cuts=tuple((inputs if profile.is_input(cut) else _bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),

@@ -42,7 +42,10 @@ def is_compiled(scenario: Scenario) -> bool:
 
 def training_steps(scenario: Scenario) -> int:
     """Number of decisions to learn from: the scenario's own, or as many as its simulator takes a minute or two for."""
-    usual = 200_000 if event_driven_features(scenario) else max(250_000, scenario.episodes_like(1_000_000))
+    if event_driven_features(scenario):
+        usual = 200_000
+    else:
+        usual = max(250_000, scenario.episodes_like(1_000_000))
     return scenario.training.timesteps or usual
 
 
@@ -106,4 +109,6 @@ def _most_waiting(scenario: Scenario, tier: Tier) -> int:
     """Largest number of requests that can wait at a tier.  Background load is unlimited, so then it is the default limit."""
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
     in_flight = scenario.topology.max_in_flight * (1 if tier == "device" else scenario.topology.num_devices)
-    return TierConfig().max_waiting if tier == "edge" and has_background else min(in_flight, TierConfig().max_waiting)
+    if tier == "edge" and has_background:
+        return TierConfig().max_waiting
+    return min(in_flight, TierConfig().max_waiting)

@@ -58,7 +58,10 @@ def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> Backgro
     job_s = background_job_s(scenario, profile) * profile.cores(scenario.topology, "edge").load_factor
     if not job_s:
         return before
-    shape = before if mean_rate_per_s(before) > 0 else replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
+    if mean_rate_per_s(before) > 0:
+        shape = before
+    else:
+        shape = replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
     factor = min(load / job_s, MOST_BACKGROUND * mean_rate_per_s(scenario.workload)) / mean_rate_per_s(shape)
     return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
 

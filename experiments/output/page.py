@@ -86,7 +86,9 @@ def _section(section: Section, pictures: Mapping[str, bytes]) -> str:
         html = "".join(_block(block, pictures) for block in blocks)
         content += f'<div class="columns">{html}</div>' if is_narrow and html else html
     heading = _tag("h2", section.title) if section.title else ""
-    return f"<section>{heading}{content}</section>\n" if content else ""
+    if content:
+        return f"<section>{heading}{content}</section>\n"
+    return ""
 
 
 def _is_narrow(block: Block) -> bool:
@@ -103,7 +105,9 @@ def _block(block: Block, pictures: Mapping[str, bytes]) -> str:
         case Grid():
             return _table(block)
         case Plot(name=name):
-            return _figure(block, pictures[name]) if pictures.get(name) else ""
+            if pictures.get(name):
+                return _figure(block, pictures[name])
+            return ""
         case Sheet():
             return ""
 
@@ -141,7 +145,10 @@ def _table(grid: Grid) -> str:
 
 
 def _cell(cell: Cell, kind: str) -> str:
-    swatch = f'<span class="swatch" style="background:{_escaped(cell.colour)}"></span>' if cell.colour else ""
+    if cell.colour:
+        swatch = f'<span class="swatch" style="background:{_escaped(cell.colour)}"></span>'
+    else:
+        swatch = ""
     value = _tag("b", cell.text, "best") if cell.best else _escaped(cell.text)
     below = _tag("small", cell.below) if cell.below else ""
     return f"<td{_class(kind)}>{swatch}{value}{below}</td>"
@@ -156,4 +163,6 @@ def _escaped(text: str) -> str:
 
 
 def _class(kind: str) -> str:
-    return f' class="{escape(kind, quote=True)}"' if kind else ""
+    if kind:
+        return f' class="{escape(kind, quote=True)}"'
+    return ""

@@ -61,10 +61,14 @@ def policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> 
     if policy == learned:
         return LEARNED
     others = sorted({*policies, policy} - {*POLICIES, learned})
-    return POLICIES[policy] if policy in POLICIES else OTHER_POLICIES[others.index(policy) % len(OTHER_POLICIES)]
+    if policy in POLICIES:
+        return POLICIES[policy]
+    return OTHER_POLICIES[others.index(policy) % len(OTHER_POLICIES)]
 
 
 def hatch_colour(shade: str) -> str:
     """A colour that is visible on `shade`, `#rrggbb`."""
     red, green, blue = bytes.fromhex(shade[1:])
-    return PAPER if 0.299 * red + 0.587 * green + 0.114 * blue < 128 else SOFT
+    if 0.299 * red + 0.587 * green + 0.114 * blue < 128:
+        return PAPER
+    return SOFT

@@ -37,7 +37,9 @@ def print_report(report: Report, file: TextIO | None = None, *, wide: bool = Fal
 def _lines(block: Text | Facts) -> Sequence[str]:
     if isinstance(block, Facts):
         return [f"{name}: {value}" for name, value in block.pairs]
-    return [f"{block.title}:", *(f"  {line}" for line in block.lines)] if block.title else block.lines
+    if block.title:
+        return [f"{block.title}:", *(f"  {line}" for line in block.lines)]
+    return block.lines
 
 
 def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) -> None:
@@ -85,7 +87,9 @@ def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool 
 def wrapped(line: str) -> str:
     """A line wrapped to the terminal's width.  What follows is indented by two blanks more than the line."""
     width = shutil.get_terminal_size().columns
-    return _fill(line, width, " " * (len(line) - len(line.lstrip()) + 2)) if len(line) > width else line
+    if len(line) > width:
+        return _fill(line, width, " " * (len(line) - len(line.lstrip()) + 2))
+    return line
 
 
 def _fill(text: str, width: int, indent: str = "") -> str:

@@ -83,7 +83,9 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     def mean(self, name: str) -> float | None:
         """The mean of the known values of a column; None if there are none."""
         values = self.known(name)
-        return float(values.mean()) if len(values) else None
+        if len(values):
+            return float(values.mean())
+        return None
 
     def by_episode(self, name: str) -> list[FloatArray]:
         """For each seed, the known values of its requests in order, as means over the training seeds."""

@@ -29,7 +29,11 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def verdict(self) -> Literal["cheaper", "dearer", "unclear"]:
         """Whether the policy is cheaper than the reference; unclear if the interval contains 0."""
-        return "cheaper" if self._shown.high < 0 else "dearer" if self._shown.low > 0 else "unclear"
+        if self._shown.high < 0:
+            return "cheaper"
+        if self._shown.low > 0:
+            return "dearer"
+        return "unclear"
 
     @property
     def text(self) -> str:
@@ -61,7 +65,9 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
         return self.relative or self.absolute
 
     def _write(self, value: float) -> str:
-        return f"{value:+.3f}" if self.relative is None else f"{value:+.1%}"
+        if self.relative is None:
+            return f"{value:+.3f}"
+        return f"{value:+.1%}"
 
 
 def difference(arm: Results, reference: Results, column: str = "cost") -> Difference | None:

@@ -95,14 +95,18 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def title(self) -> str:
         """Title of its column, with the unit."""
-        return f"{self.column} {self.unit.symbol}" if self.unit.symbol not in ("", "%") else self.column
+        if self.unit.symbol not in ("", "%"):
+            return f"{self.column} {self.unit.symbol}"
+        return self.column
 
     def cell(self, figures: Figures) -> str:
         """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
         value = getattr(figures, self.key)
         if value is None:
             return ""
-        return f"{value}/{figures.requests}" if self.unit is COUNT else self.unit.write(value)
+        if self.unit is COUNT:
+            return f"{value}/{figures.requests}"
+        return self.unit.write(value)
 
     def phrase(self, value: float) -> str:
         """A value in a sentence: `51 ms`."""
@@ -114,7 +118,9 @@ def accuracy(results: Results) -> float | None:
     num_requests = len(results.known("cost"))
     right = results.known("right")
     has_labels = len(right) == num_requests or len(right) > results.known("failed").sum()
-    return float(right.sum() / num_requests) if has_labels else None
+    if has_labels:
+        return float(right.sum() / num_requests)
+    return None
 
 
 def worst_device_cost(results: Results) -> float | None:
@@ -231,4 +237,6 @@ def metrics_legend(place: Place) -> list[tuple[str, str]]:
 
 def saving_text(saved_fraction: float, whole: str) -> str:
     """`saves 12.0% of the time`, or `adds 3.0% to the time` if nothing is saved."""
-    return f"saves {saved_fraction:.1%} of {whole}" if saved_fraction >= 0 else f"adds {-saved_fraction:.1%} to {whole}"
+    if saved_fraction >= 0:
+        return f"saves {saved_fraction:.1%} of {whole}"
+    return f"adds {-saved_fraction:.1%} to {whole}"

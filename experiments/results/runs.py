@@ -191,7 +191,9 @@ def _without_none(data: Any) -> Any:
     """Plain data without the keys whose value is None, which TOML cannot express."""
     if isinstance(data, dict):
         return {key: _without_none(value) for key, value in data.items() if value is not None}
-    return [_without_none(item) for item in data] if isinstance(data, list | tuple) else data
+    if isinstance(data, list | tuple):
+        return [_without_none(item) for item in data]
+    return data
 
 
 def _safe(text: str) -> str:

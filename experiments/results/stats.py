@@ -107,7 +107,10 @@ def _sums(series: Sequence[np.ndarray]) -> np.ndarray:
     """
     parts = series
     if len(series) == 1:
-        parts = np.array_split(series[0], 2) if len(series[0]) > 1 else [series[0] * (2, 1), series[0] * (0, 1)]
+        if len(series[0]) > 1:
+            parts = np.array_split(series[0], 2)
+        else:
+            parts = [series[0] * (2, 1), series[0] * (0, 1)]
     return np.array([values.sum(axis=0) for values in parts]).reshape(-1, 2).T
 
 

@@ -67,7 +67,10 @@ class Annotator:
         if not 0 <= outcome.request_id < len(requests.arrival_s):
             raise SystemFailure(f"got an outcome for request {outcome.request_id}, but the episode has {len(requests.arrival_s)} requests")
         choice = episode.choices.get(outcome.request_id)
-        decision = outcome.decision if outcome.decision is not None else choice.decision if choice is not None else None
+        if outcome.decision is not None:
+            decision = outcome.decision
+        else:
+            decision = choice.decision if choice is not None else None
         terms = cost_terms(self._scenario.objective, outcome)
         if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
             terms[TRAINING_TERM] = job_price(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
@@ -104,8 +107,12 @@ class Annotator:
 
     def _decision_s(self, outcome: Outcome, choice: TimedDecision | None) -> float | None:
         if self._system == "simulated":
-            return choice.decision_s if choice is not None else None
-        return outcome.breakdown.decision_s if outcome.decision is not None else None
+            if choice is None:
+                return None
+            return choice.decision_s
+        if outcome.decision is None:
+            return None
+        return outcome.breakdown.decision_s
 
 
 def latency_forecast(cost_model: CostModel) -> Forecast:

@@ -159,7 +159,10 @@ def run_on_all_devices(
 
     def run_one(index: int) -> PlayedEpisode:
         own, spare = copies[index]
-        count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
+        if count is not None and not index:
+            count_all = lambda num: count(num * len(devices))
+        else:
+            count_all = None
         return run_episode(devices[index], own, seed, num_requests=num_each, fallback=spare, count=count_all, device=index)
 
     with ThreadPoolExecutor(len(devices)) as pool:
@@ -195,7 +198,9 @@ class _CopyForEachDevice:
 
 def _for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
     """Policies that decide many requests at once have no memory, so all devices can use the same."""
-    return policy if isinstance(policy, OnDevice | WithTau) or is_batched(policy) else _CopyForEachDevice(policy, scenario)
+    if isinstance(policy, OnDevice | WithTau) or is_batched(policy):
+        return policy
+    return _CopyForEachDevice(policy, scenario)
 
 
 def is_batched(policy: Policy | OnDevice) -> bool:

@@ -95,4 +95,6 @@ def sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> Sim
 
 
 def _median(values: np.ndarray) -> float | None:
-    return float(np.median(values)) if len(values) else None
+    if len(values):
+        return float(np.median(values))
+    return None

@@ -64,7 +64,9 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
 
     def file_bytes(self) -> np.ndarray | None:
         """Size of each picture file, int64 [N]; None if the inputs are tensors."""
-        return np.array([len(file) for file in self.images.files]) if isinstance(self.images, PictureFiles) else None
+        if isinstance(self.images, PictureFiles):
+            return np.array([len(file) for file in self.images.files])
+        return None
 
 
 class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +87,10 @@ def load_examples(directory: Path, split: str) -> Examples:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
             channels, height, width, resize = arrays[f"{split}_frame"].tolist()
             settings = arrays.get(f"{split}_preprocessing")
-            spec = PictureSpec(resize=resize) if settings is None else msgspec.json.decode(settings.tobytes(), type=PictureSpec)
+            if settings is None:
+                spec = PictureSpec(resize=resize)
+            else:
+                spec = msgspec.json.decode(settings.tobytes(), type=PictureSpec)
             return Examples(images=PictureFiles(files, channels, Frame(height, width, spec)), labels=labels)
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)

@@ -76,7 +76,9 @@ class Allowance(msgspec.Struct, frozen=True):
     @property
     def watched_share(self) -> float:
         """The limit that audits watch; 0 if no answer may change, or all may."""
-        return self.share if self.share is not None and self.share < 1 else 0.0
+        if self.share is not None and self.share < 1:
+            return self.share
+        return 0.0
 
     def add_unrefuted(self, model: JudgedModel) -> Allowance:
         """This allowance with the choices that audits may yet prove, because the build saw few enough changes."""

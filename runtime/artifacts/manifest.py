@@ -376,7 +376,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def full_variant(self) -> str:
         """The variant that counts as the full model: fp32, or else the first."""
-        return "fp32" if "fp32" in self.variants else min(self.variants)
+        if "fp32" in self.variants:
+            return "fp32"
+        return min(self.variants)
 
     @property
     def full_reference_s(self) -> float:
@@ -393,7 +395,9 @@ def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> fl
     cut = decision.cuts[0]
     if cut >= end:
         return 0.0
-    return max(MIN_SIMILARITY, measured[cut]) if cut > 0 and measured else 1.0
+    if cut > 0 and measured:
+        return max(MIN_SIMILARITY, measured[cut])
+    return 1.0
 
 
 def payload_bytes(specs: Iterable[TensorSpec]) -> int:
@@ -403,7 +407,9 @@ def payload_bytes(specs: Iterable[TensorSpec]) -> int:
 
 def segment_key(start: int, stop: int, exit: int | None = None) -> str:
     """Name of a segment: "2-5", or "2-5x1" with the head of exit 1."""
-    return f"{start}-{stop}" if exit is None else f"{start}-{stop}x{exit}"
+    if exit is None:
+        return f"{start}-{stop}"
+    return f"{start}-{stop}x{exit}"
 
 
 def load_manifest(directory: Path) -> Manifest:

@@ -53,14 +53,18 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     def logits(self, scores: np.ndarray) -> np.ndarray:
         """Scores [..., C] of classes that exclude each other -> finite logits, float64 [..., C]."""
         values = self.expand_scores(scores)
-        return np.maximum(values, -1e300) if self.scores == LOGITS else np.log(np.maximum(values, 1e-300))
+        if self.scores == LOGITS:
+            return np.maximum(values, -1e300)
+        return np.log(np.maximum(values, 1e-300))
 
     def probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
         values = self.expand_scores(scores)
         if self.scores == PROBABILITIES:
             return values
-        return sigmoid(values) if kind == LABELS else softmax(values)
+        if kind == LABELS:
+            return sigmoid(values)
+        return softmax(values)
 
 
 def softmax(logits: np.ndarray) -> np.ndarray:

@@ -74,7 +74,9 @@ class ArtifactStore:
         """
         if offset == 0:
             whole = self.read(sha256)
-            return None if whole is None else FilePart(data=whole[:num_bytes], num_bytes=len(whole))
+            if whole is None:
+                return None
+            return FilePart(data=whole[:num_bytes], num_bytes=len(whole))
         try:
             with (self.directory / sha256).open("rb") as file:
                 file.seek(offset)

@@ -31,7 +31,10 @@ class TensorType(msgspec.Struct, frozen=True, kw_only=True):
     """None for an axis: it may have any length.  None for the whole shape: the number of axes is not declared."""
 
     def __str__(self) -> str:
-        extents = "..." if self.shape is None else ", ".join("?" if extent is None else str(extent) for extent in self.shape)
+        if self.shape is None:
+            extents = "..."
+        else:
+            extents = ", ".join("?" if extent is None else str(extent) for extent in self.shape)
         return f"{self.dtype}[{extents}]"
 
     def allows(self, shape: tuple[int, ...]) -> bool:

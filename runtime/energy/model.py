@@ -86,7 +86,9 @@ class RadioPower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def radio_states(self) -> RadioStates:
         """The states; all zero if unset."""
-        return NO_STATES if isinstance(self.states, msgspec.UnsetType) else self.states
+        if isinstance(self.states, msgspec.UnsetType):
+            return NO_STATES
+        return self.states
 
 
 def request_energy_joules(

@@ -53,7 +53,10 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
 def active_joules(power: RadioPower, transmission: Transmission) -> float:
     """slope * bytes + base * duration."""
     up = transmission.direction == "up"
-    slope = power.slope_watts_per_byte_per_s if up else power.radio_states.receive_slope_watts_per_byte_per_s
+    if up:
+        slope = power.slope_watts_per_byte_per_s
+    else:
+        slope = power.radio_states.receive_slope_watts_per_byte_per_s
     return slope * transmission.num_bytes + power.base_watts * transmission.duration_s
 
 
@@ -78,7 +81,9 @@ class Radio:
 
     def idle_s(self, at_s: float) -> float:
         """Time since the end of the last transmission; 0 during one, and for a radio without promotion and tail."""
-        return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S) if self.power.radio_states.has_memory else 0.0
+        if self.power.radio_states.has_memory:
+            return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S)
+        return 0.0
 
     def transmit(self, transmission: Transmission) -> float:
         """The marginal energy of a transmission in joules. Call in the order of the transmissions."""

@@ -126,7 +126,10 @@ class Process:
     def check(self) -> None:
         """Raise SystemFailure if the process has ended, with its error output. A killed process cannot explain its end there."""
         if not self.alive:
-            errors = "" if self._popen.returncode == -signal.SIGKILL else f": {self.errors() or NO_OUTPUT}"
+            if self._popen.returncode == -signal.SIGKILL:
+                errors = ""
+            else:
+                errors = f": {self.errors() or NO_OUTPUT}"
             raise SystemFailure(f"{self.name} ended {self.exit_reason}{errors}")
 
     def errors(self) -> str:
@@ -195,4 +198,6 @@ def _open_log(path: Path) -> IO[bytes]:
 
 def _exit_reason(returncode: int) -> str:
     """Exit code or signal of a process. Signals have negative return codes."""
-    return f"with exit code {returncode}" if returncode >= 0 else f"by signal {-returncode} ({signal.strsignal(-returncode)})"
+    if returncode >= 0:
+        return f"with exit code {returncode}"
+    return f"by signal {-returncode} ({signal.strsignal(-returncode)})"

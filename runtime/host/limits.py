@@ -21,7 +21,10 @@ OPEN_FILES = 8192
 
 def usable_processors() -> float:
     """Number of processors whose time this process may use."""
-    processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        processors = len(os.sched_getaffinity(0))
+    else:
+        processors = os.cpu_count() or 1
     return min(float(processors), processor_limit())
 
 

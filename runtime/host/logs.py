@@ -103,4 +103,6 @@ class JsonLines(logging.Formatter):
 def _shown(value: str | float) -> str:
     """A value as text: in quotes if it has blanks or line breaks, so that no value can look like another line."""
     text = f"{value:.4g}" if isinstance(value, float) else str(value)
-    return text if text.isprintable() and " " not in text and text else repr(text)
+    if text.isprintable() and " " not in text and text:
+        return text
+    return repr(text)

@@ -32,7 +32,9 @@ def stolen_fraction(before: Any, after: Any) -> float | None:
         return None
     spent = {state: getattr(after, state, 0.0) - getattr(before, state, 0.0) for state in STATES}
     total_s = sum(spent.values())
-    return max(0.0, spent["steal"]) / total_s if total_s >= LEAST_S else None
+    if total_s >= LEAST_S:
+        return max(0.0, spent["steal"]) / total_s
+    return None
 
 
 def is_disturbed(steal: float | None) -> bool:

@@ -57,7 +57,10 @@ def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np
 
 def best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
     """The most likely class of a classifier, and its probability.  None as for `class_probabilities`, and for several labels."""
-    probabilities = class_probabilities(manifest, outputs) if manifest.answer == CLASS else None
+    if manifest.answer == CLASS:
+        probabilities = class_probabilities(manifest, outputs)
+    else:
+        probabilities = None
     if probabilities is None:
         return None
     best = int(probabilities.argmax())

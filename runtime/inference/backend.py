@@ -83,7 +83,9 @@ class BackendSession:
     @property
     def provider(self) -> str:
         """The name of what computes now."""
-        return self._local.provider if self.fallback else BACKEND
+        if self.fallback:
+            return self._local.provider
+        return BACKEND
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
         """As `ProviderSession.run`. An input that fails here too is no fault of the server."""
@@ -135,7 +137,9 @@ class BackendSession:
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error
             log.debug("%s has no reference answer: %s", self._manifest.model, exc)
             return None
-        return _Probe(feed, outputs) if _are_finite(outputs) and any(map(np.any, outputs)) else None
+        if _are_finite(outputs) and any(map(np.any, outputs)):
+            return _Probe(feed, outputs)
+        return None
 
     def _negotiate(self, probe: _Probe) -> None:
         """Try binary tensors, which some servers take without saying so."""
@@ -220,7 +224,9 @@ class BackendSession:
         if keeps and connection.is_open:
             self._idle.append(connection)
         names = self._manifest.output_names
-        return [outputs[name] for name in names] if outputs.keys() >= set(names) else list(outputs.values())
+        if outputs.keys() >= set(names):
+            return [outputs[name] for name in names]
+        return list(outputs.values())
 
     def _measure_concurrency(self, feed: Feed) -> Concurrency:
         best = Concurrency()

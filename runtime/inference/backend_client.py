@@ -121,7 +121,10 @@ def _encode_request(inputs: Mapping[str, np.ndarray], is_binary: bool) -> tuple[
     """The body and its headers."""
     described = []
     for name, tensor in inputs.items():
-        values = {"parameters": {"binary_data_size": tensor.nbytes}} if is_binary else {"data": tensor.ravel().tolist()}
+        if is_binary:
+            values = {"parameters": {"binary_data_size": tensor.nbytes}}
+        else:
+            values = {"data": tensor.ravel().tolist()}
         described.append({"name": name, "datatype": DATATYPE_NAMES.get(tensor.dtype.name, BYTES), "shape": tensor.shape, **values})
     if not is_binary:
         return msgspec.json.encode({"inputs": described}), {"Content-Type": "application/json"}

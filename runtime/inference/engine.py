@@ -96,7 +96,9 @@ class Engine:
             return None
         if self._backend_config is not None and variant == self.manifest.full_variant:
             return None
-        return self._twin if sum(self._info(variant).stage_reference_s) >= THREADED_FROM_S else None
+        if sum(self._info(variant).stage_reference_s) >= THREADED_FROM_S:
+            return self._twin
+        return None
 
     def providers(self) -> dict[str, tuple[str, ...]]:
         """Variant -> the execution providers that compute its loaded segments."""
@@ -108,7 +110,9 @@ class Engine:
     @property
     def concurrency(self) -> Concurrency | None:
         """That of the backend, while it is in use."""
-        return self.backend.concurrency if self.backend is not None and not self.backend.fallback else None
+        if self.backend is not None and not self.backend.fallback:
+            return self.backend.concurrency
+        return None
 
     @property
     def fallback(self) -> str:
@@ -196,7 +200,9 @@ class Engine:
         if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
             return None
         whole = self._session(variant, 0, stop, exit)
-        return whole if info.is_worth_a_session(0, stop, whole.shared_bytes) else None
+        if info.is_worth_a_session(0, stop, whole.shared_bytes):
+            return whole
+        return None
 
     def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
         segment = self._info(variant).segments.get(segment_key(start, stop, exit))
@@ -309,7 +315,9 @@ class _Runner:
             if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._name()}: the model does not take these tensors: {exc}") from exc
             raise
-        return [to_message(tensor) for tensor in outputs] if self._has_texts else outputs
+        if self._has_texts:
+            return [to_message(tensor) for tensor in outputs]
+        return outputs
 
     def _name(self) -> str:
         return f"{self._manifest.model}/{self._variant} cut {self._start}"
@@ -344,4 +352,6 @@ def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list
 def _trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
     """Random inputs for the session of a segment."""
     tensors = random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
-    return OwnInputs(manifest).convert(tensors) if manifest.is_input(cut) and manifest.own_inputs else tensors
+    if manifest.is_input(cut) and manifest.own_inputs:
+        return OwnInputs(manifest).convert(tensors)
+    return tensors

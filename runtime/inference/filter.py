@@ -96,4 +96,6 @@ class StreamFilter(Generic[A]):
     def _reason(self, differs: float, age_s: float) -> Reason:
         if age_s >= self._config.max_age_s:
             return "stale"
-        return "unchanged" if differs < self._config.threshold else "changed"
+        if differs < self._config.threshold:
+            return "unchanged"
+        return "changed"

@@ -29,7 +29,9 @@ class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):
     def find_url(self, model: str) -> str:
         """The URL of a model on its server; empty if it has none."""
         url = self.urls.get(model, self.urls.get("", "")).rstrip("/")
-        return url if not url or MODELS_PATH in url else f"{url}{MODELS_PATH}{model}"
+        if not url or MODELS_PATH in url:
+            return url
+        return f"{url}{MODELS_PATH}{model}"
 
 
 class Provider(NamedTuple):

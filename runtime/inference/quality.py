@@ -104,7 +104,9 @@ def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def _padded(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
-    return np.pad(values, [(0, extent - present) for extent, present in zip(shape, values.shape, strict=True)]) if values.ndim else values
+    if values.ndim:
+        return np.pad(values, [(0, extent - present) for extent, present in zip(shape, values.shape, strict=True)])
+    return values
 
 
 def lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
@@ -187,7 +189,9 @@ def _likely_labels(answer: Sequence[np.ndarray]) -> np.ndarray:
 def _shared_labels(found: np.ndarray, expected: np.ndarray) -> float:
     """The Jaccard index."""
     either = np.count_nonzero(found | expected)
-    return np.count_nonzero(found & expected) / either if either else 1.0
+    if either:
+        return np.count_nonzero(found & expected) / either
+    return 1.0
 
 
 def _first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:

@@ -44,7 +44,9 @@ def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
     """The bytes of the float32 kernels, if they are most of these weights and enough to share them; else 0."""
     kernels = [value for value in weights.values() if len(value.shape()) > 2 and value.data_type() == "tensor(float)"]
     kernel_bytes = sum(map(num_bytes, kernels))
-    return kernel_bytes if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values())) else 0
+    if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values())):
+        return kernel_bytes
+    return 0
 
 
 def num_bytes(value: ort.OrtValue) -> int:

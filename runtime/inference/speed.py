@@ -56,7 +56,10 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
         threaded = engine.threaded(variant)
         if threaded is not None:
             alone[variant] = min(single[variant], _slowdown(threaded, variant, tier))
-        fastest = threaded if threaded is not None and alone[variant] < single[variant] else engine
+        if threaded is not None and alone[variant] < single[variant]:
+            fastest = threaded
+        else:
+            fastest = engine
         if manifest.largest_segment(tier)[1] > 1:
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
@@ -152,7 +155,9 @@ class _Recent:
             has_recovered = usual * timing.reference_s - timing.took_s >= max(SUDDEN_S, timing.took_s)
             if has_recovered or (len(ratios) >= SUDDEN_RUNS and total_s >= SUDDEN_S):
                 nearest = min(max(usual, min(ratios)), max(ratios))
-                return usual if usual / LARGE_CHANGE < nearest < usual * LARGE_CHANGE else nearest
+                if usual / LARGE_CHANGE < nearest < usual * LARGE_CHANGE:
+                    return usual
+                return nearest
         return usual
 
 

@@ -85,7 +85,9 @@ class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     def lane(self, tenant: str) -> str:
         """Name of the lane for this tenant's jobs. It may not exist; then the job is refused."""
-        return tenant if len(self.tenants) > 1 and tenant else self.tenants[0].name
+        if len(self.tenants) > 1 and tenant:
+            return tenant
+        return self.tenants[0].name
 
     def bounds(self, max_waiting: int) -> dict[str, int]:
         """Limit of waiting jobs for each tenant, on a node with a total limit of `max_waiting`."""
@@ -171,7 +173,9 @@ class TokenBucket:
         if amount > self._burst:
             return math.inf
         missing = amount - self._level_at(at_s)
-        return 0.0 if missing <= _SLACK * amount else missing / self._rate
+        if missing <= _SLACK * amount:
+            return 0.0
+        return missing / self._rate
 
     def take(self, amount: float, at_s: float) -> None:
         """Take an amount for which `wait_s` is 0."""
@@ -179,7 +183,9 @@ class TokenBucket:
 
     def _level_at(self, at_s: float) -> float:
         gone_s = at_s - self._filled_at_s
-        return min(self._burst, self._level + self._rate * gone_s) if gone_s > 0 else self._level
+        if gone_s > 0:
+            return min(self._burst, self._level + self._rate * gone_s)
+        return self._level
 
 
 class Quota:
@@ -204,4 +210,6 @@ class Quota:
 
 
 def _bucket(rate: float | None, burst: float | None) -> TokenBucket | None:
-    return TokenBucket(rate, burst) if rate is not None and burst is not None else None
+    if rate is not None and burst is not None:
+        return TokenBucket(rate, burst)
+    return None

@@ -69,7 +69,9 @@ def split_address(address: str) -> tuple[str, str]:
     """`tcp://KEY@HOST:PORT` -> (`tcp://HOST:PORT`, KEY). The key is empty for an address without one."""
     scheme, separator, place = address.partition("://")
     key, at, rest = place.rpartition("@")
-    return (f"{scheme}{separator}{rest}", key) if at and scheme == "tcp" else (address, "")
+    if at and scheme == "tcp":
+        return (f"{scheme}{separator}{rest}", key)
+    return (address, "")
 
 
 def with_key(address: str, key: str) -> str:

@@ -142,7 +142,9 @@ def keys_dir() -> Path:
 
 def own_key() -> OwnKey | None:
     """The key in the default folder, if there is one."""
-    return Keyring(keys_dir()).own if has_key(keys_dir()) else None
+    if has_key(keys_dir()):
+        return Keyring(keys_dir()).own
+    return None
 
 
 def has_key(folder: Path) -> bool:
@@ -185,7 +187,9 @@ def read_allowed(folder: Path) -> tuple[Holder, ...]:
     if (held := _in_memory.get(folder)) is not None:
         return held
     path = folder / "allowed.json"
-    return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig) if path.exists() else ()
+    if path.exists():
+        return read_json(path, tuple[Holder, ...], "a list of keys", error=InvalidConfig)
+    return ()
 
 
 def write_allowed(folder: Path, holders: list[Holder]) -> None:

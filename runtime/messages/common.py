@@ -80,7 +80,9 @@ def local_id(client: int, request_id: int) -> int:
 
 def client_of(transfer_id: int) -> int:
     """The number of the client whose request has this local id; NOBODY for every other transfer."""
-    return NOBODY if transfer_id >> REQUEST_BITS & 1 else transfer_id >> REQUEST_BITS + 1
+    if transfer_id >> REQUEST_BITS & 1:
+        return NOBODY
+    return transfer_id >> REQUEST_BITS + 1
 
 
 def request_id_of(local_id: int) -> int:

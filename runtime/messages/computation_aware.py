@@ -31,11 +31,15 @@ class StragglerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     @property
     def copies(self) -> int:
         """Parts of the data that a client holds besides its own."""
-        return 0 if self.rule == "leave_out" else self.tolerated
+        if self.rule == "leave_out":
+            return 0
+        return self.tolerated
 
     def num_needed(self, num_clients: int) -> int:
         """Updates that end a round. `backup` needs one for each part of the data, no matter who sends it."""
-        return num_clients if self.rule == "backup" else num_clients - self.tolerated
+        if self.rule == "backup":
+            return num_clients
+        return num_clients - self.tolerated
 
 
 class AirSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -60,7 +60,9 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
         else:
             unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
             text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; 1 {unit} counts as {self.price * size:,.2f} misses"
-        return f"{text}; {self.note}" if self.note else text
+        if self.note:
+            return f"{text}; {self.note}"
+        return text
 
     @property
     def severity(self) -> tuple[int, float]:

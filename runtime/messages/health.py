@@ -44,7 +44,9 @@ class Problem(msgspec.Struct, frozen=True):
     @property
     def topic(self) -> str:
         """What stays the same while its figures change: its kind, or a goal with its state."""
-        return self.text.partition(" on ")[0] if self.kind == "goal" else self.kind
+        if self.kind == "goal":
+            return self.text.partition(" on ")[0]
+        return self.kind
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True):

@@ -62,7 +62,9 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
 
     def candidate(self) -> Decision:
         """The same without tau and route, as cost models have it."""
-        return self if self.tau is None and not self.route else msgspec.structs.replace(self, tau=None, route="")
+        if self.tau is None and not self.route:
+            return self
+        return msgspec.structs.replace(self, tau=None, route="")
 
     def label(self) -> str:
         """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last."""

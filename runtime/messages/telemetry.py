@@ -40,7 +40,9 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     @property
     def slowdown(self) -> float:
         """The slowdown of the full model."""
-        return self.slowdowns[0][1] if self.slowdowns else 1.0
+        if self.slowdowns:
+            return self.slowdowns[0][1]
+        return 1.0
 
     def of(self, variant: str) -> float:
         """The slowdown of a variant.  One that was not measured counts as the full model."""
@@ -48,7 +50,9 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
 
     def find_parts_factor(self, variant: str, is_whole: bool) -> float:
         """The further factor on the time of a segment. `is_whole`: whether it has all stages, and no early exit."""
-        return self.parts_factor if not is_whole and self.slowdowns and variant == self.slowdowns[0][0] else 1.0
+        if not is_whole and self.slowdowns and variant == self.slowdowns[0][0]:
+            return self.parts_factor
+        return 1.0
 
     def list_stage_slowdowns(self, variant: str, num_stages: int) -> list[float]:
         """The slowdown of each stage, and of the head that follows it.  Stages that were not measured have that of the variant."""
@@ -101,12 +105,16 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
 
     def slowdown(self, version: str) -> float | None:
         """That of the full model of this version in `speeds`; None if it is not measured."""
-        return self.speeds[version].slowdown if version in self.speeds else None
+        if version in self.speeds:
+            return self.speeds[version].slowdown
+        return None
 
     def time_factor_to(self, other: NodeTelemetry, version: str) -> float:
         """How many times as long its computations take as on the usual machine that `other` reports."""
         own, usual = self.slowdown(version), other.slowdown(version)
-        return self.time_factor * own / usual if own and usual else self.time_factor
+        if own and usual:
+            return self.time_factor * own / usual
+        return self.time_factor
 
     def lacks(self, model: str, version: str) -> bool:
         """Whether it has the model, but not in this version."""

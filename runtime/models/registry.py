@@ -129,7 +129,9 @@ def _entry(name: str, cache: Path | None) -> _NameFile | None:
     if NAME_PATTERN.fullmatch(name) is None:
         return None
     if not _path(name, cache).is_file():
-        return _take_over(name, cache) if _cached_path(name, cache).is_file() else None
+        if _cached_path(name, cache).is_file():
+            return _take_over(name, cache)
+        return None
     return read_json(_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
 
 

@@ -71,8 +71,14 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     )
     if config.tier != "device":
         return ServerMachine(node, equipment.trusts, config.controller)
-    link_to = (lambda edge: topology.uplink_of(config.name, edge).name) if topology.routing != "home" else None
-    edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to) if node.peers.up else None
+    if topology.routing != "home":
+        link_to = lambda edge: topology.uplink_of(config.name, edge).name
+    else:
+        link_to = None
+    if node.peers.up:
+        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to)
+    else:
+        edges = None
     return DeviceMachine(
         node,
         topology,

@@ -103,7 +103,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """The keyring that says whose signatures count; None if none are needed. Keys towards the controller are enough for that."""
         if self.keys:
             return Path(self.keys)
-        return keys_dir() if split_address(self.controller)[1] else None
+        if split_address(self.controller)[1]:
+            return keys_dir()
+        return None
 
     @property
     def finds_edges(self) -> bool:
@@ -130,7 +132,10 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     server = msgspec.structs.replace(device, cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
     configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.names("edge")]
-    names = topology.names("device")[:num_devices] if topology.devices else [node_name("device", index) for index in range(num_devices)]
+    if topology.devices:
+        names = topology.names("device")[:num_devices]
+    else:
+        names = [node_name("device", index) for index in range(num_devices)]
     for index, name in enumerate(names):
         home, *others = topology.servers_of(name, index)
         configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))

@@ -94,7 +94,9 @@ class EmulatedLinks:
     def _kind_from(self, sender: str | None) -> str | None:
         topology = self._config.topology
         is_direct = topology.has_direct_route and sender is not None and sender not in topology.names("edge")
-        return "uplink" if is_direct else _BELOW.get(self._config.tier)
+        if is_direct:
+            return "uplink"
+        return _BELOW.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
         below = self._below.get(event.peer)

@@ -29,7 +29,9 @@ def edge_trust(config: NodeConfig) -> Callable[[str], bool]:
 def _keyring(config: NodeConfig) -> Keyring | None:
     """A device has keys towards its edges even if it listens without them."""
     has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
-    return Keyring(Path(config.keys or keys_dir())) if has_keys else None
+    if has_keys:
+        return Keyring(Path(config.keys or keys_dir()))
+    return None
 
 
 def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:

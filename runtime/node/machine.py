@@ -189,7 +189,9 @@ class NodeMachine:
         peer.connection.heard(event.at_s)
         match message:
             case messages.Pong():
-                return [*self.episodes.answer()] if peer.on_pong(message, event.at_s) else []
+                if peer.on_pong(message, event.at_s):
+                    return [*self.episodes.answer()]
+                return []
             case messages.Ack():
                 peer.on_ack(message, event.at_s)
             case messages.Result():
@@ -215,7 +217,9 @@ class NodeMachine:
         if peer is None or peer not in self.peers.active:
             return []
         peer.connection.changed(event)
-        return [] if peer.connection.is_reachable else self._on_unreachable(peer, event.at_s)
+        if peer.connection.is_reachable:
+            return []
+        return self._on_unreachable(peer, event.at_s)
 
     def _on_unreachable(self, peer: Peer, at_s: float) -> list[Effect]:
         out: list[Effect] = []

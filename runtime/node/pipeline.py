@@ -56,7 +56,10 @@ class Pipeline:
         if not used.num_bytes or used.num_bytes + num_bytes(payload.frames) <= used.max_bytes:
             return None
         self.counters["refused_memory"] += 1
-        limit = "all that may wait" if len(self.identity.tenancy.tenants) == 1 else "the share of their tenant"
+        if len(self.identity.tenancy.tenants) == 1:
+            limit = "all that may wait"
+        else:
+            limit = "the share of their tenant"
         return f"{self.identity.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
 
     def accept(self, task: Task) -> None:
@@ -107,9 +110,13 @@ class Pipeline:
         start, stop = manifest.stage_range(decision, self.identity.tier)
         if start == stop and is_encoded(task.payload, decision, manifest):
             refusal = self.scheduler.count_passing(task, at_s)
-            return self.refuse(task, refusal) if refusal is not None else self._pass_up(task, decision, stop, task.payload, at_s)
+            if refusal is not None:
+                return self.refuse(task, refusal)
+            return self._pass_up(task, decision, stop, task.payload, at_s)
         refusal = self.scheduler.offer(task, decision, at_s)  # the owner calls `start_next` after each event
-        return self.refuse(task, refusal) if refusal is not None else []
+        if refusal is None:
+            return []
+        return self.refuse(task, refusal)
 
     def start_next(self, at_s: float) -> list[Effect]:
         """Give the idle workers their next jobs, and refuse the tasks that have waited too long."""
@@ -224,7 +231,9 @@ class Pipeline:
         """When `expire` is due."""
         while self._deadlines and self._deadlines[0][1] not in self.tasks:
             heapq.heappop(self._deadlines)
-        return self._deadlines[0][0] if self._deadlines else math.inf
+        if self._deadlines:
+            return self._deadlines[0][0]
+        return math.inf
 
     def refuse(self, task: Task, why: Refusal) -> list[Effect]:
         """Fail a task that admission control refuses."""
@@ -252,7 +261,9 @@ class Pipeline:
 
 def _without_edge(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     """The cloud's span behind that of an edge that takes no time."""
-    return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0]) if spans else ()
+    if spans:
+        return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0])
+    return ()
 
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:

@@ -144,7 +144,10 @@ class NodeLoop:
         config = self._config
         wake = self._waker.wake
         identity = self.machine.node.identity
-        emulated = identity.slowdown / identity.time_factor if identity.slowdown > 1 or identity.time_factor != 1 else None
+        if identity.slowdown > 1 or identity.time_factor != 1:
+            emulated = identity.slowdown / identity.time_factor
+        else:
+            emulated = None
         niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
         meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload, niceness=niceness)
         self._meter = stack.enter_context(closing(meter))
@@ -194,7 +197,10 @@ class NodeLoop:
         return {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
 
     def _read_condition(self) -> Condition:
-        condition = self._configurator.condition if self._configurator is not None else Condition()
+        if self._configurator is None:
+            condition = Condition()
+        else:
+            condition = self._configurator.condition
         unknown = [
             f"--backend names {name}, which is no model of the site" for name in self._config.backend.urls.keys() - {"", *self._in_use}
         ]
@@ -231,7 +237,10 @@ class NodeLoop:
         self._tick()
         while not self._is_done():
             longest_s = LONGEST_WAIT_S if self._stop_at_s == math.inf else STOPPING_WAIT_S
-            wait_s = 0.0 if self._quick or self.local.inbox else min(self.machine.next_tick_at_s - time.perf_counter(), longest_s)
+            if self._quick or self.local.inbox:
+                wait_s = 0.0
+            else:
+                wait_s = min(self.machine.next_tick_at_s - time.perf_counter(), longest_s)
             for endpoint in self._sockets.poller.wait(max(0.0, wait_s)):
                 self._read(endpoint)
             self._take(self._worker.done)

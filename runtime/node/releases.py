@@ -70,7 +70,9 @@ class Releases:
     def candidate(self) -> HeldRelease | None:
         """The rollout's candidate, if it is ready and the node uses the release with which it is compared."""
         ref = self.rollout.candidate
-        return self._wanted[ref].held if ref is not None and self.present.ref == self.rollout.present else None
+        if ref is not None and self.present.ref == self.rollout.present:
+            return self._wanted[ref].held
+        return None
 
     @property
     def held(self) -> list[HeldRelease]:

@@ -52,7 +52,10 @@ class Service:
         if target == self.moved_to:
             return []
         self.moved_to = target
-        note = Note(text="the service has moved", details={"to": target}) if target else Note(text="the edge takes devices again")
+        if target:
+            note = Note(text="the service has moved", details={"to": target})
+        else:
+            note = Note(text="the edge takes devices again")
         return [note, *(Send(target="down", peer=device, message=self._offer(0, at_s)) for device in self._users(at_s))]
 
     def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:

@@ -77,7 +77,9 @@ def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
 
 def _applies(codec: str, cut: int, *, files: bool) -> bool:
     """Whether the codec changes what is sent at the cut.  `files`: inputs are picture files, which only codecs for pictures encode anew."""
-    return cut == 0 if is_for_pictures(codec) else cut > 0 or not files
+    if is_for_pictures(codec):
+        return cut == 0
+    return cut > 0 or not files
 
 
 def work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:

@@ -118,7 +118,9 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     def compute_s(self, tier: str, start: int, stop: int) -> float:
         """Seconds of stages [start, stop) on a tier."""
         if tier in self.runs:
-            return self.runs[tier][segment_key(start, stop)].seconds if start < stop else 0.0
+            if start < stop:
+                return self.runs[tier][segment_key(start, stop)].seconds
+            return 0.0
         return sum(self.stage_s[tier][start:stop], 0.0)
 
     def whole_s(self, tier: str) -> float:
@@ -218,9 +220,10 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     def describe(self) -> str:
         """The machine in words."""
         where = f" on {self.host} ({self.processor})" if self.host else ""
-        at_once = (
-            f", or {self.full_model_s * self.cores.speedup * 1e3:.1f} ms for {self.cores.number} at once" if self.cores.number > 1 else ""
-        )
+        if self.cores.number > 1:
+            at_once = f", or {self.full_model_s * self.cores.speedup * 1e3:.1f} ms for {self.cores.number} at once"
+        else:
+            at_once = ""
         return f"{self.full_model_s * 1e3:.1f} ms for the full model{at_once}{', EMULATED' if self.emulated else ''}{where}"
 
 
@@ -350,12 +353,16 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def full_variant(self) -> str:
         """The variant that counts as the full model: fp32, or else the first."""
-        return "fp32" if "fp32" in self.variants else min(self.variants)
+        if "fp32" in self.variants:
+            return "fp32"
+        return min(self.variants)
 
     @property
     def input_bytes(self) -> float:
         """Mean size of an input on a link."""
-        return self.files.mean_bytes("test") if self.files is not None else self.variants[self.full_variant].cut_bytes[0]
+        if self.files is not None:
+            return self.files.mean_bytes("test")
+        return self.variants[self.full_variant].cut_bytes[0]
 
     def on_each_tier(self, variant: str) -> tuple[Decision, ...]:
         """Device-only, edge-only and cloud-only with the last exit of a variant that each tier runs."""
@@ -371,7 +378,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def leakage_of(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""
         decisions = (outcome.first_decision, outcome.decision)
-        sent = [each for each in decisions if each is not None and each.cuts[0] < self.end(each)] if outcome.link_bytes[0] else []
+        if outcome.link_bytes[0]:
+            sent = [each for each in decisions if each is not None and each.cuts[0] < self.end(each)]
+        else:
+            sent = []
         return max((self.variants[each.variant].leakage[each.cuts[0]] for each in sent), default=outcome.leakage)
 
     def end(self, decision: Decision) -> int:

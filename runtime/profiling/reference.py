@@ -152,4 +152,6 @@ def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, var
 
 def _input_bytes(examples: Examples) -> tuple[int, ...]:
     sizes = examples.file_bytes()
-    return tuple(sizes.tolist()) if sizes is not None else (examples.inputs(0)[0].nbytes,) * len(examples.labels)
+    if sizes is not None:
+        return tuple(sizes.tolist())
+    return (examples.inputs(0)[0].nbytes,) * len(examples.labels)

@@ -93,7 +93,9 @@ class Pace:
 
     def expected(self, at_s: float) -> float:
         """The pace; the usual one without a recent measurement."""
-        return self._value if at_s - self._measured_at_s <= CURRENT_S else self.usual
+        if at_s - self._measured_at_s <= CURRENT_S:
+            return self._value
+        return self.usual
 
     def follow_overrun(self, running_s: float, expected_s: float) -> float:
         """The pace that a computation shows before its end, because it takes far longer than expected; else 0.
@@ -101,7 +103,9 @@ class Pace:
         Such a computation is assumed to need half as long again.
         """
         is_overrun = not self._is_fixed and expected_s > 0 and running_s > 2 * self._value * expected_s + STALL_S
-        return 1.5 * running_s / expected_s if is_overrun else 0.0
+        if is_overrun:
+            return 1.5 * running_s / expected_s
+        return 0.0
 
     def least(self, at_s: float) -> float:
         """The least pace to expect, for which a request may be refused; 0 if it is unknown."""

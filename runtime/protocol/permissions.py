@@ -100,10 +100,16 @@ class Permissions:
 
     def _refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         if source == "controller":
-            return "" if type(message) in _OF_CONTROLLERS else f"a controller may not send {type(message).__name__}"
+            if type(message) in _OF_CONTROLLERS:
+                return ""
+            return f"a controller may not send {type(message).__name__}"
         if source != "down":
-            return f"only nodes below and clients may send {type(message).__name__}" if type(message) in _COMMANDS else ""
-        return "" if self._keyring is None else self._refusal_by_key(message, sender, self._keyring)
+            if type(message) in _COMMANDS:
+                return f"only nodes below and clients may send {type(message).__name__}"
+            return ""
+        if self._keyring is None:
+            return ""
+        return self._refusal_by_key(message, sender, self._keyring)
 
     def _refusal_by_key(self, message: Message, sender: Holder | None, keyring: Keyring) -> str:
         if sender is None:
@@ -143,4 +149,6 @@ def _claimed_name(message: Message) -> str:
         return message.header.client
     if isinstance(message, Gossip):
         return message.source
-    return message.client if isinstance(message, _FROM_CLIENTS) else ""
+    if isinstance(message, _FROM_CLIENTS):
+        return message.client
+    return ""

@@ -93,12 +93,16 @@ class Task:
     def last_server(self) -> Tier:
         """The tier that answers if its decision sends it up."""
         assert self.decision is not None, "a task is sent after its decision"
-        return "cloud" if self.decision.cuts[1] < self.hosted.manifest.end(self.decision) else "edge"
+        if self.decision.cuts[1] < self.hosted.manifest.end(self.decision):
+            return "cloud"
+        return "edge"
 
     @property
     def reuse_s(self) -> float:
         """Inspection of the input, waiting for it included."""
-        return self.inspected_at_s - self.arrived_at_s if self.inspected_at_s else 0.0
+        if self.inspected_at_s:
+            return self.inspected_at_s - self.arrived_at_s
+        return 0.0
 
     def whereabouts(self, tier: Tier) -> str:
         """Its current place on a node of this tier, for error messages."""

@@ -81,7 +81,10 @@ def job_of_model(job: FitJob) -> ModelJob:
     if _logits(network, example).shape != (1, len(classes)):
         raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
     numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))  # the model may have a name twice
-    with_own_head = network if classes == known else _with_weights(replace(job, data=numbered), served, numbered.classes)
+    if classes == known:
+        with_own_head = network
+    else:
+        with_own_head = _with_weights(replace(job, data=numbered), served, numbered.classes)
     if not torch.allclose(_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
         raise InvalidModel(
             f"{job.network.factory} gives other answers than {spec.name} with the same weights. Nodes get only its saved floats,"
@@ -142,7 +145,9 @@ def _served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     assert spec.factory is not None
     if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
         network = own_network(spec)
-        return network.network if isinstance(network, KeywordInputs) else network
+        if isinstance(network, KeywordInputs):
+            return network.network
+        return network
     file = ensure_model(spec.name) / TRAINED_NAME
     trained = trained_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
     network = make_network(spec.factory, spec.arguments, spec.fit.seed)
@@ -186,7 +191,10 @@ def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: to
             tensors = list(name_tensors(take_examples(network, facts).eval()(torch.cat([example, example]))).values())
     except RuntimeError as exc:
         raise InvalidModel(f"{spec.name} must take batches to be trained, but fails for two examples: {exc}") from exc
-    outputs = spec.reading.outputs[:1] if spec.own_outputs and not spec.has_exits else tuple(range(len(tensors)))
+    if spec.own_outputs and not spec.has_exits:
+        outputs = spec.reading.outputs[:1]
+    else:
+        outputs = tuple(range(len(tensors)))
     shapes = {tuple(tensors[place].shape) for place in outputs}
     num_classes = tensors[outputs[-1]].shape[-1]
     if shapes != {(2, num_classes)}:

@@ -80,12 +80,16 @@ class Participant:
     @property
     def job(self) -> str:
         """Name of the current job, or an empty string."""
-        return self._start.job.name if self._start is not None else ""
+        if self._start is None:
+            return ""
+        return self._start.job.name
 
     @property
     def next_tick_at_s(self) -> float:
         """Time at which `tick` is due."""
-        return self._role.next_tick_at_s if self._role is not None else math.inf
+        if self._role is None:
+            return math.inf
+        return self._role.next_tick_at_s
 
     def on_message(self, event: Received) -> list[Instruction]:
         """A training message from a session or another node."""
@@ -123,11 +127,15 @@ class Participant:
                 report = self._role.report(request_id, event.message.since_round)
                 return [self._ports.down_control(event.peer, report)]
             case FitStop(job=job, erase=erase) if event.source == "up":
-                return self.abandon(erase=erase) if self._is_invited and job == self.job else []
+                if self._is_invited and job == self.job:
+                    return self.abandon(erase=erase)
+                return []
             case FitStop():
                 return [*self._invitations.stop(event.message), *self._on_stop(event.peer, event.message)]
             case SetTau(job=job) if job == self.job and not self._decides_rounds:
-                return self._ports.up_control(event.message) if event.source == "down" else []
+                if event.source == "down":
+                    return self._ports.up_control(event.message)
+                return []
             case _ if self._role is not None and getattr(event.message, "job", None) == self.job:
                 return self._role.on_message(event)
             case _:
@@ -147,15 +155,21 @@ class Participant:
         if self._start is None or result.job != self.job:
             return []
         if isinstance(result, Prepared):
-            return self._on_prepared(result, at_s) if result.number == self._number else []
-        return self._sent(self._role.on_done(result, at_s), at_s) if self._role is not None else []
+            if result.number == self._number:
+                return self._on_prepared(result, at_s)
+            return []
+        if self._role is None:
+            return []
+        return self._sent(self._role.on_done(result, at_s), at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Call the role's `tick` if it is due, or leave a job whose trainer has gone."""
         if self._start is not None and self._start.job.data.is_own and at_s - self._wanted_at_s > ORPHANED_S:
             details = {"job": self.job, "reason": f"no trainer has followed it for {ORPHANED_S:g} s"}
             return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon()]
-        return self._sent(self._role.tick(at_s), at_s) if self._role is not None and at_s >= self._role.next_tick_at_s else []
+        if self._role is not None and at_s >= self._role.next_tick_at_s:
+            return self._sent(self._role.tick(at_s), at_s)
+        return []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """A payload to the node above was not sent."""
@@ -165,7 +179,9 @@ class Participant:
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The node above does not respond."""
-        return self._role.on_upstream_lost(at_s) if self._role is not None else []
+        if self._role is None:
+            return []
+        return self._role.on_upstream_lost(at_s)
 
     def abandon(self, *, erase: bool = False) -> list[Instruction]:
         """Leave the current job, for example after an error, because its state may be wrong. `erase` as in FitStop."""
@@ -180,7 +196,9 @@ class Participant:
 
     def view(self, at_s: float) -> JobView | None:
         """Progress of a job that trains on this node, or None."""
-        return self._role.view(at_s) if isinstance(self._role, FederatedClient) else None
+        if isinstance(self._role, FederatedClient):
+            return self._role.view(at_s)
+        return None
 
     @property
     def _decides_rounds(self) -> bool:
@@ -205,7 +223,10 @@ class Participant:
         weights = self._role.weights if self._role is not None and query.job == self.job else None
         if weights is None or self._prepared is None:
             return self._refuse(peer, query.request_id, f"this node has no weights of job {query.job!r}")
-        frozen = self._prepared.base if self._prepared.base is not None else np.zeros(0, np.float32)
+        if self._prepared.base is not None:
+            frozen = self._prepared.base
+        else:
+            frozen = np.zeros(0, np.float32)
         return Send(
             target="down", peer=peer, message=Weights(request_id=query.request_id, job=query.job), payload=pack_weights([weights, frozen])
         )
@@ -223,7 +244,9 @@ class Participant:
             return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
         self._start_requests.append((peer, start.request_id))
         out = self._begin(start, is_invited=False) if self._start is None else []
-        return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))] if self._lacks_weights else out
+        if self._lacks_weights:
+            return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))]
+        return out
 
     def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
         """A new job replaces the last one of an invitation, whose end the device may have missed."""
@@ -252,7 +275,9 @@ class Participant:
         self._parts = Parts(start.job.name)
         self._is_invited = is_invited
         self._lacks_weights = start.job.facts is not None and self._decides_rounds
-        return [] if self._lacks_weights else [self._prepare(NO_PAYLOAD)]
+        if self._lacks_weights:
+            return []
+        return [self._prepare(NO_PAYLOAD)]
 
     def _prepare(self, weights: Payload) -> Prepare:
         assert self._start is not None
@@ -269,7 +294,10 @@ class Participant:
     def _on_prepared(self, prepared: Prepared, at_s: float) -> list[Instruction]:
         requests = self._start_requests
         self._start_requests = []
-        enrolment = self._enrol(prepared.job, None if prepared.error else prepared, prepared.error) if self._is_invited else []
+        if self._is_invited:
+            enrolment = self._enrol(prepared.job, None if prepared.error else prepared, prepared.error)
+        else:
+            enrolment = []
         if prepared.error or self._start is None:
             self._start = None
             return [*enrolment, *(self._refuse(peer, request_id, prepared.error) for peer, request_id in requests)]

@@ -62,7 +62,10 @@ class Gatekeeper:
     def _answer(self, request: list[bytes]) -> None:
         version, request_id, _domain, address, _identity, mechanism, *credentials = request
         self._keyring.refresh()  # a machine connects with its key a moment after it has joined
-        holder = self._keyring.holder(credentials[0]) if mechanism == b"CURVE" and len(credentials) == 1 else None
+        if mechanism == b"CURVE" and len(credentials) == 1:
+            holder = self._keyring.holder(credentials[0])
+        else:
+            holder = None
         if holder is None:
             self.last_refusal = address.decode(errors="replace"), time.monotonic()
             self._log_refusal(address, credentials)

@@ -27,7 +27,10 @@ LEAST_EARLY_SHARE = 0.1
 
 def draw_rates(config: RateConfig, seed: int, link: str, direction: str, zero_s: float) -> tuple[RateTrace, np.ndarray]:
     """The trace of an episode and its rates, float64 [1] for a constant rate. Raises InvalidConfig for an unreadable trace."""
-    rates = np.array([float(config.bytes_per_s)]) if isinstance(config, ConstantRate) else draw_trace(config, seed, link, direction)
+    if isinstance(config, ConstantRate):
+        rates = np.array([float(config.bytes_per_s)])
+    else:
+        rates = draw_trace(config, seed, link, direction)
     total_bytes = float(rates.sum()) * GRID_S
     early = max(float(rates[0]), LEAST_EARLY_SHARE * total_bytes / (len(rates) * GRID_S))
     return RateTrace(zero_s, total_bytes, early, zlib.crc32(f"{seed} {link} {direction}".encode())), rates

@@ -220,7 +220,9 @@ class ConnectionGuard:
         """Time until the next check."""
         if self._memory_bytes is not None:
             return HURRIED_CHECK_S
-        return TRUSTED_CHECK_S if self._trusts_all else CHECK_S
+        if self._trusts_all:
+            return TRUSTED_CHECK_S
+        return CHECK_S
 
     def _silence(self, fd: int) -> tuple[bool, float]:
         """Sorts connections: first those of strangers, then by their last message."""

@@ -52,7 +52,10 @@ def session_ids() -> itertools.count[int]:
 def no_connection(address: str, waited_s: float) -> PeerLost:
     """The error for a node that was not reached.  A node that does not allow a key gives no reason, so the message names that one too."""
     has_key = bool(split_address(address)[1])
-    hint = ", and are you a member of its site?" if has_key else "? If it has a key: tcp://KEY@HOST:PORT"
+    if has_key:
+        hint = ", and are you a member of its site?"
+    else:
+        hint = "? If it has a key: tcp://KEY@HOST:PORT"
     return PeerLost(f"no connection to {address} within {waited_s:g} s; is the node running{hint}")
 
 
@@ -91,7 +94,9 @@ class Session:
         if frames is None and self._poller.wait(timeout_s):
             frames = self.dealer.recv()
         try:
-            return None if frames is None else from_frames(frames)
+            if frames is None:
+                return None
+            return from_frames(frames)
         except OtherVersion as exc:
             raise exc.of(split_address(self.address)[0]) from None
 

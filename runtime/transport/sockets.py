@@ -119,7 +119,9 @@ def host_of(address: str) -> str:
 def port_of(address: str) -> int:
     """The PORT of `tcp://HOST:PORT`; 0 if the system chooses it, and for other addresses."""
     port = address.rpartition(":")[2]
-    return int(port) if address.startswith("tcp://") and port.isdecimal() else 0
+    if address.startswith("tcp://") and port.isdecimal():
+        return int(port)
+    return 0
 
 
 def tcp_address(host: str, port: int, key: str = "") -> str:
@@ -139,7 +141,9 @@ def from_this_host(address: str) -> str:
         return address
     place, key = split_address(address)
     loopback = f"tcp://{'[::1]' if ':' in host_of(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
-    return with_key(loopback, key) if key else loopback
+    if key:
+        return with_key(loopback, key)
+    return loopback
 
 
 def _check_port(address: str) -> None:
@@ -307,7 +311,9 @@ class Router:
         except (zmq.ZMQError, ValueError):
             return ""
         address = getattr(address, "ipv4_mapped", None) or address
-        return "" if address.is_loopback or address.is_link_local else str(address)
+        if address.is_loopback or address.is_link_local:
+            return ""
+        return str(address)
 
     def cut_off(self, peer: bytes) -> None:
         """Close the connection of a peer, which may connect again."""
@@ -378,7 +384,9 @@ class Dealer:
     @property
     def endpoints(self) -> list[Endpoint]:
         """The socket, and its monitor if it has one."""
-        return [self] if self.monitor is None else [self, self.monitor]
+        if self.monitor is None:
+            return [self]
+        return [self, self.monitor]
 
     @property
     def can_send(self) -> bool:

@@ -95,7 +95,9 @@ def sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_
 
 def rate_at(trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     """Bytes per second at this time."""
-    return trace.early_bytes_per_s if at_s < trace.zero_s else rates[int((at_s - trace.zero_s) / GRID_S) % len(rates)]
+    if at_s < trace.zero_s:
+        return trace.early_bytes_per_s
+    return rates[int((at_s - trace.zero_s) / GRID_S) % len(rates)]
 
 
 def send_payload(
@@ -106,7 +108,10 @@ def send_payload(
     `number`: that of its request, so that all policies meet the same jitter and loss; negative without one.
     """
     round_trip_s = 2 * line.delay_s + line.jitter_s
-    most_bytes = max(WINDOW_UNDER_LOSS / math.sqrt(line.loss), 1.0) * PACKET_BYTES if line.loss > 0 else math.inf
+    if line.loss > 0:
+        most_bytes = max(WINDOW_UNDER_LOSS / math.sqrt(line.loss), 1.0) * PACKET_BYTES
+    else:
+        most_bytes = math.inf
     _shrink_window(line, at_s)
     round_s = sent_s = max(at_s, line.free_at_s)
     left_bytes = num_bytes
@@ -118,9 +123,10 @@ def send_payload(
         line.window_bytes = max(line.window_bytes, 2 * part_bytes)
     line.free_at_s = sent_s
     key = 4 * number if number >= 0 else _key_of_time(trace, at_s) + 1
-    late_s = (
-        round_trip_s * _lost_round_trips(line.loss, min(num_bytes, most_bytes), random_fraction(~trace.salt, key)) if line.loss else 0.0
-    )
+    if line.loss:
+        late_s = round_trip_s * _lost_round_trips(line.loss, min(num_bytes, most_bytes), random_fraction(~trace.salt, key))
+    else:
+        late_s = 0.0
     arrives_at_s = _arrive(line, sent_s + late_s + line.jitter_s * random_fraction(trace.salt, key))
     if arrives_at_s - line.delay_s - at_s > period_s:
         line.slow_until_s = arrives_at_s + line.delay_s
@@ -176,7 +182,9 @@ def _lost_round_trips(loss: float, last_bytes: float, chance: float) -> float:
     """Round trips by which a lost packet of the last window delays a payload. Earlier ones are repeated meanwhile."""
     if chance < loss:
         return TAIL_ROUND_TRIPS
-    return 1.0 if chance < 1 - (1 - loss) ** (last_bytes / PACKET_BYTES) else 0.0
+    if chance < 1 - (1 - loss) ** (last_bytes / PACKET_BYTES):
+        return 1.0
+    return 0.0
 
 
 def _arrive(line: Line, leaves_at_s: float) -> float:

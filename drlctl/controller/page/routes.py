@@ -38,7 +38,10 @@ def page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
 
     def explanation(request: Request) -> Response:
         number = request.query_params.get("number", "")
-        found = supervisor.history.find(int(number)) if number.isdecimal() and len(number) < 20 else None
+        if number.isdecimal() and len(number) < 20:
+            found = supervisor.history.find(int(number))
+        else:
+            found = None
         if found is None:
             return PlainTextResponse("The controller keeps only the last requests, and has none with this number.\n", 404)
         return Response(

@@ -73,7 +73,9 @@ class Detector:
     def without_device(self, file_name: str) -> bytes:
         """The reply to a handshake if the device may lack the model.  Frigate offers its file only now, so take it if allowed."""
         wants_file = self._received is not None and not self._received.has(file_name)
-        return status(model_available=False, model_loaded=False) if wants_file else READY
+        if wants_file:
+            return status(model_available=False, model_loaded=False)
+        return READY
 
     def receive(self, file_name: str, content: Frame) -> bytes:
         """Keep and load Frigate's file."""
@@ -117,7 +119,9 @@ class Detector:
             found[:, :4] = manifest.frame.to_picture(found[:, :4], width, height, clip=False)
             return found
         found = np.array([(*one.corners, one.number, one.probability) for one in ask(duplicates=is_of_type).objects]).reshape(-1, 6)
-        return select_objects(found, layout, (height, width)) if is_of_type else found
+        if is_of_type:
+            return select_objects(found, layout, (height, width))
+        return found
 
     def _model_for(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"

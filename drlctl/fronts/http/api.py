@@ -159,7 +159,9 @@ def _read_parts(request: Request) -> AsyncIterator[bytes]:
     encoding = request.headers.get("content-encoding", "identity")
     if encoding not in ("identity", "gzip", "deflate"):
         raise _Refusal(415, f"a compressed body must have gzip or deflate, got {encoding[:100]!r}")
-    return request.stream() if encoding == "identity" else _decompress(request.stream())
+    if encoding == "identity":
+        return request.stream()
+    return _decompress(request.stream())
 
 
 async def _decompress(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -215,7 +217,9 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
 
 
 async def _manifest_of(answer: Answer, expected: Manifest, client: AsyncClient) -> Manifest:
-    return expected if answer.version == expected.version else await client.describe(answer.model, answer.version)
+    if answer.version == expected.version:
+        return expected
+    return await client.describe(answer.model, answer.version)
 
 
 @lru_cache(maxsize=32)

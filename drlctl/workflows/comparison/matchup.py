@@ -63,7 +63,10 @@ def live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bun
     catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
     fallback = QueuePrice(catalogue)
-    best = _best_in_simulator(scenario, profile, simulated, fallback) if bundle is not None and scenario.job is None else None
+    if bundle is not None and scenario.job is None:
+        best = _best_in_simulator(scenario, profile, simulated, fallback)
+    else:
+        best = None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
     rules = tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
@@ -129,7 +132,9 @@ def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel
             f"a bundle has decisions that the scenario does not allow, such as {min(each.label() for each in others)}; give the settings"
             " of its training, such as --set goals.changed_answers=0.01"
         )
-    return all_decisions.restrict(trained.pop()) if len(trained) == 1 else build_catalogue(all_decisions)
+    if len(trained) == 1:
+        return all_decisions.restrict(trained.pop())
+    return build_catalogue(all_decisions)
 
 
 def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:

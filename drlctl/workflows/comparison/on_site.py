@@ -172,7 +172,10 @@ def evaluate_site(
 def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
     """The world of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
     scenario = site.pair.scenario
-    longest_gap_s = max(device.gaps_s.mean() for device in site.devices) if scenario.workload.arrivals else 1 / scenario.workload.rate_per_s
+    if scenario.workload.arrivals:
+        longest_gap_s = max(device.gaps_s.mean() for device in site.devices)
+    else:
+        longest_gap_s = 1 / scenario.workload.rate_per_s
     usual = min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S / longest_gap_s)))
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it takes time from services here
     scenario = with_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)

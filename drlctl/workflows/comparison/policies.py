@@ -41,12 +41,16 @@ BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neu
 
 def default_names(scenario: Scenario) -> tuple[str, ...]:
     """The policies that are compared by default: BY_DEFAULT, or BESIDE_A_JOB."""
-    return BY_DEFAULT if scenario.job is None else BESIDE_A_JOB
+    if scenario.job is None:
+        return BY_DEFAULT
+    return BESIDE_A_JOB
 
 
 def default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
     """The policies that are simulated by default: all that are fast, or beside a training job those of a live comparison."""
-    return BESIDE_A_JOB if scenario.job is not None else tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
+    if scenario.job is not None:
+        return BESIDE_A_JOB
+    return tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
 
 
 def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
@@ -83,14 +87,19 @@ def policies_without_rules(names: Sequence[str], scenario: Scenario, known: Sequ
     for name in names:
         policy, _, rule = name.partition(", ")
         if policy not in known or (rule and rule not in rules):
-            rule_text = f"; each also followed by ', ' and one of: {', '.join(rules)}" if rules else ""
+            if rules:
+                rule_text = f"; each also followed by ', ' and one of: {', '.join(rules)}"
+            else:
+                rule_text = ""
             raise InvalidInput(unknown_name("policy", name, known) + rule_text)
     return {name.partition(", ")[0] for name in names}
 
 
 def bundled_model(path: Path | None) -> str:
     """The model that the bundle decides for; empty without a bundle.  Raises InvalidBundle."""
-    return load_bundle(path).manifest.cost_model.model if path is not None else ""
+    if path is None:
+        return ""
+    return load_bundle(path).manifest.cost_model.model
 
 
 def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:

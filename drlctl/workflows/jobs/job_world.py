@@ -59,7 +59,10 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
         raise InvalidInput(f"the simulator does not model the last job of {fit.model}: {exc}") from exc
 
     path = locate_job(site, fit.model).with_name("profile.json")
-    measured = read_json(path, JobProfile, "the measurements of a job") if path.exists() else None
+    if path.exists():
+        measured = read_json(path, JobProfile, "the measurements of a job")
+    else:
+        measured = None
     wan_s = make_wan_model(scenario.of_fit(fit), profile.wan)
     if may_measure and fit.data.is_own and not _covers(measured, fit, config):
         try:

@@ -51,7 +51,9 @@ def locate_job(site: Path, model: str) -> Path:
 def read_site_job(site: Path, model: str) -> SiteJob | None:
     """The last job of a model; None if it has had none.  Raises InvalidInput for a damaged file."""
     path = locate_job(site, model)
-    return read_json(path, SiteJob, "the last job of a site") if path.exists() else None
+    if path.exists():
+        return read_json(path, SiteJob, "the last job of a site")
+    return None
 
 
 def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:

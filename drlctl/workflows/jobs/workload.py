@@ -71,7 +71,9 @@ class LabelledWorkload:
         line = f"{self.num_answers.total() + self.num_unanswered} requests, {self.num_unanswered} without an answer in time"
         if len(shares) > 1:
             return f"{line}; wrong answers: {shares[0]} from the first version, {shares[-1]} from the last"
-        return f"{line}; wrong answers: {shares[0]}" if shares else line
+        if shares:
+            return f"{line}; wrong answers: {shares[0]}"
+        return line
 
     async def _send_all(self) -> None:
         async with AsyncClient(self._device) as client, asyncio.TaskGroup() as requests:

@@ -47,7 +47,10 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
         return _noted(scenario, _read(scenario, model, path or Path(scenario.profile)))
     for candidate in _candidates(scenario, model or scenario.model):
         shipped = candidate.parent == PROFILE_DIR
-        name = f"the profile of {candidate.stem!r} that comes with drlctl" if shipped else str(candidate)
+        if shipped:
+            name = f"the profile of {candidate.stem!r} that comes with drlctl"
+        else:
+            name = str(candidate)
         try:
             found = _read(scenario, model or scenario.model, candidate)
         except InvalidProfile as exc:

@@ -86,9 +86,15 @@ class Timeline:
         num_bytes = request.observation.file_bytes or request.observation.tensor_bytes or math.inf
         for route in _list_routes(request):
             slowdown = _find_edge_slowdown(request, route)
-            slow_s = slowdown * self._reference_s if slowdown > 2 * self._usual_slowdowns.get(route.name, math.inf) else 0.0
+            if slowdown > 2 * self._usual_slowdowns.get(route.name, math.inf):
+                slow_s = slowdown * self._reference_s
+            else:
+                slow_s = 0.0
             if route.uplink.overdue_s < STALL_S and slow_s <= request.ended.deadline_s / 2:
-                limit = num_bytes * (route.edge.cores or request.speeds["edge"].num_cores) / slow_s if slow_s else math.inf
+                if slow_s:
+                    limit = num_bytes * (route.edge.cores or request.speeds["edge"].num_cores) / slow_s
+                else:
+                    limit = math.inf
                 working.append(replace(route, uplink=replace(route.uplink, rate_bytes_per_s=min(route.uplink.rate_bytes_per_s, limit))))
         return working
 
@@ -153,7 +159,9 @@ def _list_routes(request: Recorded) -> list[RouteView]:
 
 def _find_edge_slowdown(request: Recorded, route: RouteView) -> float:
     """0 if the request's report had no speed of an edge."""
-    return request.speeds["edge"].speed.slowdown * route.edge.time_factor if "edge" in request.speeds else 0.0
+    if "edge" in request.speeds:
+        return request.speeds["edge"].speed.slowdown * route.edge.time_factor
+    return 0.0
 
 
 def trace_uplink(devices: Sequence[Timeline], servers: Collection[str] = ()) -> RecordedLink | None:

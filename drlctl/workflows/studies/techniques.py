@@ -89,7 +89,9 @@ def _check_names(names: Iterable[str], known: Collection[str], what: str) -> Non
 
 
 def _codecs(scenario: Scenario) -> tuple[str, ...]:
-    return scenario.techniques.codecs if len(scenario.techniques.codecs) > 1 else CODECS
+    if len(scenario.techniques.codecs) > 1:
+        return scenario.techniques.codecs
+    return CODECS
 
 
 def in_blocks(scenario: Scenario) -> Scenario:

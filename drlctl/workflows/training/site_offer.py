@@ -37,7 +37,10 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     )
     in_use: Rule | BundlePolicy = BundlePolicy(released)
     if chooser := site.policy.chooser:
-        rule = find_factory(chooser)(build_cost_model(profile, scenario), released.manifest.cost_model) if find_rule(chooser) else None
+        if find_rule(chooser):
+            rule = find_factory(chooser)(build_cost_model(profile, scenario), released.manifest.cost_model)
+        else:
+            rule = None
         if not isinstance(rule, Rule):
             note(f"the site runs {chooser}; only `drlctl evaluate --site` and the trial of a release can compare with that")
             return True

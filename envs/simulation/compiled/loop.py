@@ -109,7 +109,10 @@ def _advance(world: World, turn: Turn, index: int, ended: Any, num_ended: int) -
 
 def _observe(world: World, node: int, example: int, more_bytes: float, observed: MutableSequence[float]) -> None:
     env = world.env
-    gap_s = env.now_s - world.devices[node].arrived_at_s if world.devices[node].num_arrived else env.constants.deadline_s
+    if world.devices[node].num_arrived:
+        gap_s = env.now_s - world.devices[node].arrived_at_s
+    else:
+        gap_s = env.constants.deadline_s
     request = device.on_arrival(world, node, more_bytes)
     request.example = example
     env.num_arrived += 1
@@ -217,7 +220,9 @@ def _run(world: World, arrival_s: float) -> int:
         what, at_s = _next(world)
         if at_s > until_s:
             env.now_s = until_s
-            return MORE_REQUESTS if env.num_places == len(world.requests) else 0
+            if env.num_places == len(world.requests):
+                return MORE_REQUESTS
+            return 0
         env.now_s = max(env.now_s, at_s)
         node = world.timers[1].node
         if what == _EVENT:
@@ -236,7 +241,10 @@ def _run(world: World, arrival_s: float) -> int:
 def _reasons_to_stop(world: World) -> int:
     """The loss of a node may cause an event or a job for each of its requests. Each of an edge's has an event already."""
     env = world.env
-    reasons = MORE_EVENTS if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events) else 0
+    if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events):
+        reasons = MORE_EVENTS
+    else:
+        reasons = 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(world.jobs[0]) else 0
     reasons |= MORE_TRANSFERS if env.most_transfers + env.constants.most_routes > len(world.transfers[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
@@ -267,7 +275,9 @@ def _plan(world: World, node: int) -> None:
 
 
 def _earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int, float]:
-    return (what, at_s) if at_s < first[1] or (at_s == first[1] and what < first[0]) else first
+    if at_s < first[1] or (at_s == first[1] and what < first[0]):
+        return (what, at_s)
+    return first
 
 
 def _on_timer(world: World, node: int, what: int) -> None:
@@ -309,7 +319,9 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
         local_steps.on_aggregation(world)
     else:
         local_steps.on_weights(world)
-    return world.hops[event.hop].upper if kind < state.ACK else world.hops[event.hop].lower
+    if kind < state.ACK:
+        return world.hops[event.hop].upper
+    return world.hops[event.hop].lower
 
 
 def _from_above(world: World, event: ScheduledEvent) -> None:

@@ -16,7 +16,10 @@ from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 def choose(world: World, request: SimulatedRequest) -> None:
     """Give a request that has arrived its route."""
     node = request.nodes[DEVICE]
-    uplink = _best(world, request) if world.nodes[node].num_hops > 1 else world.nodes[node].first_hop
+    if world.nodes[node].num_hops > 1:
+        uplink = _best(world, request)
+    else:
+        uplink = world.nodes[node].first_hop
     request.hops[UPLINK] = uplink
     request.nodes[EDGE] = world.hops[uplink].upper
     request.hops[WAN] = world.nodes[request.nodes[EDGE]].first_hop
@@ -30,7 +33,9 @@ def is_direct(world: World, server: int) -> bool:
 
 def time_factor(world: World, server: int) -> float:
     """That of the first server of a route, against the usual edge."""
-    return world.env.constants.cloud_time_factor if is_direct(world, server) else world.nodes[server].time_factor
+    if is_direct(world, server):
+        return world.env.constants.cloud_time_factor
+    return world.nodes[server].time_factor
 
 
 def _best(world: World, request: SimulatedRequest) -> int:

@@ -60,7 +60,10 @@ class Setup:
         """[V] energy from the profile's table; empty if it is modelled."""
         self.memory_bytes = np.array(paths.memory_bytes)
         self.answers = Answers(paths, profile, split, expected_error)
-        sizes = np.array(profile.files.num_bytes[split], dtype=np.float64) if profile.files is not None else None
+        if profile.files is None:
+            sizes = None
+        else:
+            sizes = np.array(profile.files.num_bytes[split], dtype=np.float64)
         self.file_bytes = sizes
         """float64 [examples]: size of each picture file, or None if inputs are tensors."""
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
@@ -146,7 +149,10 @@ class Answers:
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
         for exit_path, (decision, exit) in enumerate(zip((decisions[index] for index in owners), exits.tolist(), strict=True)):
             lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
-            key = (decision.variant, exit) if lossless else (decision.variant, exit, decision.codec, decision.cuts)
+            if lossless:
+                key = (decision.variant, exit)
+            else:
+                key = (decision.variant, exit, decision.codec, decision.cuts)
             if key not in kinds:
                 kinds[key] = len(rows)
                 rows.append(1.0 - right_answers(profile, decision, exit, split))
@@ -167,7 +173,9 @@ class Answers:
 
     def wrong_if_late(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """The same for the unsure answers of cascades."""
-        return self.wrong(self._first_of_path[exit_paths], examples) if self._late_error is None else self._late_error[exit_paths]
+        if self._late_error is None:
+            return self.wrong(self._first_of_path[exit_paths], examples)
+        return self._late_error[exit_paths]
 
 
 def _num_examples(profile: Profile, split: str) -> int:

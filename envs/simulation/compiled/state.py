@@ -473,4 +473,6 @@ def records(values: Sequence[Any]) -> np.ndarray:
 def _plain(value: Any, dtype: np.dtype[Any]) -> Any:
     if dtype.subdtype is not None:
         return [_plain(each, dtype.base) for each in value]
-    return value if dtype.names is None else tuple([_plain(getattr(value, name), dtype[name]) for name in dtype.names])
+    if dtype.names is None:
+        return value
+    return tuple([_plain(getattr(value, name), dtype[name]) for name in dtype.names])

@@ -87,7 +87,10 @@ class EventSim:
         ended = self._take_ended()
         loss_drop = self._take_loss_drop()
         job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
-        raw = self._start(self._rng.integers(2**32, size=self.num_envs).tolist()) if over else self._observe(requests)
+        if over:
+            raw = self._start(self._rng.integers(2**32, size=self.num_envs).tolist())
+        else:
+            raw = self._observe(requests)
         return SimStep(
             raw=raw,
             reward=job_reward - np.bincount(ended.env, ended.cost, self.num_envs),

@@ -113,7 +113,10 @@ def pictures_of(scenario: Scenario, num_examples: int, split: str, examples: Exa
 
     Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.
     """
-    found = examples if examples is not None else load_sample(ensure_model(scenario.model), split)
+    if examples is not None:
+        found = examples
+    else:
+        found = load_sample(ensure_model(scenario.model), split)
     if len(found.images) != num_examples:
         raise InvalidProfile(f"the profile has {num_examples} pictures of split {split!r}, the model {len(found.images)}; measure it again")
     return found

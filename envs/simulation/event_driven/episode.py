@@ -75,7 +75,9 @@ class EventEpisode:
         """Simulate until a request arrives at a device.  Returns None after the end of the episode."""
         while not self._arrived and not self.over:
             self._clock.step()
-        return self._arrived.popleft() if self._arrived else None
+        if self._arrived:
+            return self._arrived.popleft()
+        return None
 
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""

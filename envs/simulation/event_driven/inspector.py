@@ -30,7 +30,9 @@ class Pictures:
         """The picture of a request, perturbed if it has one of its own."""
         assert self._examples is not None, "SimulationConstants loads the examples if inspectors need pictures"
         image: np.ndarray = self._examples.images[simulated_input.example]
-        return image if simulated_input.picture >= 0 else perturbed_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)
+        if simulated_input.picture >= 0:
+            return image
+        return perturbed_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)
 
 
 class SimulatedInspector:
@@ -49,7 +51,10 @@ class SimulatedInspector:
         picture = pictures.picture(payload.simulated_input) if needs_picture else None
         fingerprint = None
         if job.digest:
-            sketch = job.sketcher.sketch([picture]) if job.sketcher is not None and picture is not None else None
+            if job.sketcher is not None and picture is not None:
+                sketch = job.sketcher.sketch([picture])
+            else:
+                sketch = None
             fingerprint = Fingerprint(digest=_digest(payload), sketch=sketch)
         return Inspected(
             request_id=job.request_id,

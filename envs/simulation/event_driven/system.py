@@ -52,7 +52,9 @@ class EventSystem:
 
     def job_report(self) -> JobReport | None:
         """See TrainingSystem."""
-        return self._episode.job.rounds.report(0) if self._episode is not None and self._episode.job is not None else None
+        if self._episode is not None and self._episode.job is not None:
+            return self._episode.job.rounds.report(0)
+        return None
 
     def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
         """Simulate the episode of `seed` with `decisions[i]` for request i.  Returns the outcomes in the order in which requests ended.
@@ -82,7 +84,10 @@ class EventSystem:
         while request is not None and not request.needs_decision:
             request = episode.next_request()
         self._request_id = request.observation.request_id if request is not None else -1
-        loss_drop = float(episode.job.rounds.take_loss_drop()[0]) if episode.job is not None else 0.0
+        if episode.job is None:
+            loss_drop = 0.0
+        else:
+            loss_drop = float(episode.job.rounds.take_loss_drop()[0])
         return SystemStep(
             observation=request.observation if request is not None else None, outcomes=episode.take_ended(), loss_drop=loss_drop
         )

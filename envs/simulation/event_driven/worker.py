@@ -54,7 +54,9 @@ class KnownAnswers:
 
     def label(self, example: int) -> int:
         """The right class, or the number of the right answer."""
-        return int(self._labels[example]) if self._labels is not None else 0
+        if self._labels is None:
+            return 0
+        return int(self._labels[example])
 
     def logits(self, decision: Decision, exit: int, example: int) -> Payload:
         """The logits of an exit for an example with this decision."""

@@ -92,13 +92,17 @@ def missing_jobs(run: FitRun) -> list[str]:
     """A line for each job that failed and for all that rounds went without, and one for the jobs that did not finish."""
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
     lines += [f"{job.name}: {count} of {job.rounds} rounds went without {what}" for job in run.jobs for what, count in job.left_out.items()]
-    return [*lines, f"not finished: {', '.join(run.unplayed)}"] if run.unplayed else lines
+    if run.unplayed:
+        return [*lines, f"not finished: {', '.join(run.unplayed)}"]
+    return lines
 
 
 def _label(job: FitSummary) -> str:
     if job.air is not None:
         return f"{job.name} (modelled air)"
-    return f"{job.name} (secure)" if job.secure_aggregation and "secure" not in job.name else job.name
+    if job.secure_aggregation and "secure" not in job.name:
+        return f"{job.name} (secure)"
+    return job.name
 
 
 def _plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:
@@ -110,13 +114,17 @@ def _plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord
         from drlctl.experiments.studies.fit.figures import accuracy_over_time
 
         names = [job.name for job in jobs if job.stragglers and job.name in rounds]
-        return accuracy_over_time({name: rounds[name] for name in (FEDERATED, *names)}) if names else None
+        if names:
+            return accuracy_over_time({name: rounds[name] for name in (FEDERATED, *names)})
+        return None
 
     def air() -> Figure | None:
         from drlctl.experiments.studies.fit.figures import over_the_air
 
         sent = [job for job in jobs if job.air is not None]
-        return over_the_air(sent, federated) if sent else None
+        if sent:
+            return over_the_air(sent, federated)
+        return None
 
     return [
         Plot(name="stragglers", title="Gradient coding and its alternatives", caption=STRAGGLERS, draw=stragglers),

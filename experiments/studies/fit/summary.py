@@ -148,7 +148,10 @@ def _reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
     accuracies = [record.accuracy for record in records if record.accuracy is not None]
     if not accuracies:
         return None
-    wanted = job.target_accuracy if job.target_accuracy is not None else NEAR_BEST * max(accuracies)
+    if job.target_accuracy is not None:
+        wanted = job.target_accuracy
+    else:
+        wanted = NEAR_BEST * max(accuracies)
     for count, record in enumerate(records, 1):
         if record.accuracy is not None and record.accuracy >= wanted:
             past = records[:count]

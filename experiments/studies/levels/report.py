@@ -78,7 +78,9 @@ def format_measure(part: str, quantity: str, value: float) -> str:
         return f"{value:.2f}"
     if quantity.endswith("_s"):
         return _format_with_prefix(value, "s")
-    return _format_with_prefix(value, "J") if quantity.endswith("_joules") else _format_bytes(value)
+    if quantity.endswith("_joules"):
+        return _format_with_prefix(value, "J")
+    return _format_bytes(value)
 
 
 def _format_bytes(value: float) -> str:
@@ -87,9 +89,15 @@ def _format_bytes(value: float) -> str:
         return "0"
     if value < 1e3:
         return f"{value:.0f} B"
-    return f"{value / 1e3:.1f} kB" if value < 1e6 else f"{value / 1e6:.2f} MB"
+    if value < 1e6:
+        return f"{value / 1e3:.1f} kB"
+    return f"{value / 1e6:.2f} MB"
 
 
 def _format_with_prefix(value: float, unit: str) -> str:
     """`0`, `6.3 ms`, `21.4 s`."""
-    return "0" if value <= 0 else f"{value * 1e3:.1f} m{unit}" if value < 1 else f"{value:.1f} {unit}"
+    if value <= 0:
+        return "0"
+    if value < 1:
+        return f"{value * 1e3:.1f} m{unit}"
+    return f"{value:.1f} {unit}"

@@ -66,7 +66,9 @@ def summarise_run(folder: RunFolder) -> Summary:
     """
     if not folder.summary.exists():
         return _sum_up(folder, ())
-    return _sum_up(folder, load_failures(folder.summary)) if folder.records.exists() else load_summary(folder.summary)
+    if folder.records.exists():
+        return _sum_up(folder, load_failures(folder.summary))
+    return load_summary(folder.summary)
 
 
 def _sum_up(folder: RunFolder, failures: tuple[EpisodeFailure, ...]) -> Summary:

@@ -35,7 +35,10 @@ class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
 
 def conclude(summary: Summary) -> Conclusions:
     """The conclusions of a run.  A difference is clear if its 95 % interval does not contain 0."""
-    points = [*_against_the_best(summary.comparison), *_metrics(summary)] if summary.comparison is not None else []
+    if summary.comparison is None:
+        points = []
+    else:
+        points = [*_against_the_best(summary.comparison), *_metrics(summary)]
     verdicts = policies_by_verdict(summary).items()
     return Conclusions(
         headline=_headline(summary),

@@ -29,7 +29,11 @@ _WORDS = {
 
 def term_label(term: str) -> str:
     """What a figure calls a term of the cost."""
-    return "training job" if term == TRAINING_TERM else _WORDS[term].label if term in _WORDS else term
+    if term == TRAINING_TERM:
+        return "training job"
+    if term in _WORDS:
+        return _WORDS[term].label
+    return term
 
 
 def cost_definition(objective: Objective) -> str:

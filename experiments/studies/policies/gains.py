@@ -33,7 +33,10 @@ def _describe_saving(rival: PolicySummary) -> str:
     difference = rival.difference
     if difference is None or (saving := difference.saving) is None:
         return "has no relative saving"
-    interval = TOO_FEW if difference.interval == TOO_FEW else f"95 % interval {saving.low:.1%} to {saving.high:.1%}"
+    if difference.interval == TOO_FEW:
+        interval = TOO_FEW
+    else:
+        interval = f"95 % interval {saving.low:.1%} to {saving.high:.1%}"
     verdict = {"dearer": "", "unclear": ", which is no clear gain", "cheaper": ", which is a LOSS"}[difference.verdict]
     return f"saves {saving.mean:.1%} of the cost ({interval}){verdict}"
 

@@ -84,7 +84,10 @@ def policies_report(
 
 
 def _episodes(summary: Summary) -> str:
-    where = f"SIMULATED, all policies in the {summary.simulator} simulator" if summary.simulator else "live"
+    if summary.simulator:
+        where = f"SIMULATED, all policies in the {summary.simulator} simulator"
+    else:
+        where = "live"
     fleet = f" from {summary.num_devices} devices" if summary.num_devices > 1 else ""
     return f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode} requests{fleet}, {where}"
 

@@ -85,7 +85,9 @@ class Clairvoyant:
 def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
-    return "compiled" if all(map(is_batched, deciders)) and is_compiled(scenario) else "event-driven"
+    if all(map(is_batched, deciders)) and is_compiled(scenario):
+        return "compiled"
+    return "event-driven"
 
 
 def simulate(

@@ -162,7 +162,9 @@ def _best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, 
     """The heuristic that was `chosen` beforehand, or else the first one, among those with the most episodes."""
     names = heuristics_among(policies, learned)
     complete = [name for name in names if policies[name].episodes == max(policies[other].episodes for other in names)]
-    return chosen if chosen in complete else next(iter(complete), None)
+    if chosen in complete:
+        return chosen
+    return next(iter(complete), None)
 
 
 def _comparison(
@@ -192,7 +194,9 @@ def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
 
 
 def _candidate(decision: Decision | None) -> Decision | None:
-    return decision.candidate() if decision is not None else None
+    if decision is None:
+        return None
+    return decision.candidate()
 
 
 def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:

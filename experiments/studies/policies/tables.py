@@ -104,8 +104,12 @@ def _reasons(policy: PolicySummary) -> str:
 
 def _cost_interval(policy: PolicySummary) -> str:
     low, high = policy.cost_ci95
-    return TOO_FEW if 0 < low * USELESS < high else f"{COST.write(low)} to {COST.write(high)}"
+    if 0 < low * USELESS < high:
+        return TOO_FEW
+    return f"{COST.write(low)} to {COST.write(high)}"
 
 
 def _difference(policy: PolicySummary | None) -> str:
-    return f"{policy.difference.text} ({policy.difference.interval})" if policy and policy.difference else ""
+    if policy and policy.difference:
+        return f"{policy.difference.text} ({policy.difference.interval})"
+    return ""

@@ -56,7 +56,10 @@ def _figures(policy: PolicySummary) -> tuple[str, ...]:
         return (*figures, "", "")
     saving = policy.difference.saving or policy.difference.absolute
     unit = PERCENT if policy.difference.saving else COST
-    interval = TOO_FEW if policy.difference.interval == TOO_FEW else f"{unit.write(saving.low)} to {unit.write(saving.high)}"
+    if policy.difference.interval == TOO_FEW:
+        interval = TOO_FEW
+    else:
+        interval = f"{unit.write(saving.low)} to {unit.write(saving.high)}"
     return (*figures, unit.write(saving.mean), interval)
 
 
@@ -77,7 +80,10 @@ def _live_check(summary: Summary, live: Summary) -> Iterator[str]:
     if gap is not None and (errors := gap.cost_pct_error_by_policy.values()):
         yield f"  their simulated cost is {min(errors):+.1f}% to {max(errors):+.1f}% off the live one"
     if gap is not None and (error := gap.latency_median_abs_pct_error) is not None:
-        warning = ": NOT confirmed; was the machine busy?" if error > FAR_OFF_PERCENT else f", in the median of {gap.num_compared} requests"
+        if error > FAR_OFF_PERCENT:
+            warning = ": NOT confirmed; was the machine busy?"
+        else:
+            warning = f", in the median of {gap.num_compared} requests"
         yield f"  replayed latencies are {error:.1f}% off{warning}"
     if live.comparison is not None:
         difference = live.comparison.difference

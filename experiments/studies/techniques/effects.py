@@ -74,7 +74,10 @@ def setting_of(label: str, results: Results) -> TrialFigures:
 
 def change_of(off: Results, on: Results) -> Change:
     """The change from off to on, which have the same requests."""
-    right = difference(on, off, "right") if accuracy(off) is not None and accuracy(on) is not None else None
+    if accuracy(off) is not None and accuracy(on) is not None:
+        right = difference(on, off, "right")
+    else:
+        right = None
     energy = difference(on, off, "energy_joules")
     sent_off, sent_on = (arm.known("uplink_bytes").sum() + arm.known("wan_bytes").sum() for arm in (off, on))
     return Change(

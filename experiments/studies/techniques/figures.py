@@ -54,4 +54,6 @@ def _panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool)
 
 
 def _exact(change: float | None) -> Estimate | None:
-    return Estimate(mean=change, low=change, high=change) if change is not None else None
+    if change is None:
+        return None
+    return Estimate(mean=change, low=change, high=change)

@@ -59,4 +59,6 @@ def effect_grid(effects: Sequence[Effect]) -> Grid:
 def lost_notice(effects: Sequence[Effect]) -> list[str]:
     """One line for each failed episode, and a note on the consequence."""
     lost = [f"failed: {failure.policy}, seed {failure.seed}: {failure.error}" for effect in effects for failure in effect.lost]
-    return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"] if lost else []
+    if lost:
+        return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"]
+    return []

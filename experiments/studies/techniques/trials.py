@@ -201,7 +201,9 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
 
 def _on_device(cost_model: CostModel) -> Decision:
     """The device runs the full model, or the first model of a task."""
-    return _find(cost_model, (1, 1), 0) if cost_model.models else _full_model(cost_model, cost_model.exit_ends[-1])
+    if cost_model.models:
+        return _find(cost_model, (1, 1), 0)
+    return _full_model(cost_model, cost_model.exit_ends[-1])
 
 
 def _full_model(cost_model: CostModel, cut: int) -> Decision:

@@ -56,14 +56,19 @@ class Sketcher:
         if [tensor.shape for tensor in tensors] != self._shapes:
             raise InvalidTensor(f"expected tensors of shapes {self._shapes}, got {[tensor.shape for tensor in tensors]}")
         with np.errstate(over="ignore", invalid="ignore"):  # inputs that overflow are not finite, and have no sketch
-            values = np.concatenate([_centred(tensor) for tensor in tensors]) if tensors else np.empty(0, dtype=np.float32)
+            if tensors:
+                values = np.concatenate([_centred(tensor) for tensor in tensors])
+            else:
+                values = np.empty(0, dtype=np.float32)
         if not values.any() or not np.isfinite(values).all():
             return None
         return np.packbits(values @ self._directions > 0).tobytes()
 
 
 def _pooled_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
-    return shape if len(shape) < 2 else (*shape[:-2], *(min(extent, MAX_SIDE) for extent in shape[-2:]))
+    if len(shape) < 2:
+        return shape
+    return (*shape[:-2], *(min(extent, MAX_SIDE) for extent in shape[-2:]))
 
 
 def _centred(tensor: np.ndarray) -> np.ndarray:

@@ -65,7 +65,9 @@ class HammingIndex(Generic[K]):
             distances += np.bitwise_count(words ^ word)
         row = int(distances.argmin())
         distance = int(distances[row])
-        return (self._keys[row], distance) if distance <= max_distance else None
+        if distance <= max_distance:
+            return (self._keys[row], distance)
+        return None
 
     def _parse(self, sketch: bytes) -> np.ndarray:
         if len(sketch) != self.num_bytes:

@@ -178,8 +178,13 @@ class ResultCache:
     def _similar(self, question: Question, sketch: bytes | None) -> Hit | None:
         bound = self._config.max_distance
         index = self._indices.get(question)
-        found = index.nearest(sketch, bound) if index is not None and sketch is not None and bound is not None else None
-        return None if found is None else self._hit((question, found[0]), "similar")
+        if index is not None and sketch is not None and bound is not None:
+            found = index.nearest(sketch, bound)
+        else:
+            found = None
+        if found is None:
+            return None
+        return self._hit((question, found[0]), "similar")
 
     def _check(self, question: Question, key: Fingerprint) -> None:
         if len(key.digest) != DIGEST_BYTES:

@@ -89,7 +89,10 @@ def network(folder: str, is_pooled: bool = False) -> Any:
     Raises InvalidModel and MissingExtra.
     """
     config = _loadable_config(Path(folder), folder)
-    made = _timm_network(folder) if "pretrained_cfg" in config else _transformers_network(folder, str(config["architectures"][0]))
+    if "pretrained_cfg" in config:
+        made = _timm_network(folder)
+    else:
+        made = _transformers_network(folder, str(config["architectures"][0]))
     if is_pooled:
         made.register_forward_hook(lambda _module, _inputs, outputs: {TOKENS: outputs[TOKENS]})
     return made.float().eval()

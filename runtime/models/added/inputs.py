@@ -64,7 +64,10 @@ def typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: i
     for own in types:
         if own.dtype == "text" or (own.shape is None and own.name not in given):
             raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
-        assumed = (1, 3, PICTURE_SIDE, PICTURE_SIDE) if len(own.shape or ()) == 4 else (1, *[length] * len(own.shape or ()))
+        if len(own.shape or ()) == 4:
+            assumed = (1, 3, PICTURE_SIDE, PICTURE_SIDE)
+        else:
+            assumed = (1, *[length] * len(own.shape or ()))
         shape = given.get(
             own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False))
         )
@@ -117,7 +120,10 @@ def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple
 
 def assumed_pictures(known: Settings, channels: int) -> list[Source]:
     """The preprocessing that is assumed where no source says it.  Only a classifier's or an embedding's pictures are cropped."""
-    family = _FAMILIES.get(known.boxes or "", Settings()) if known.answer == BOXES else Settings()
+    if known.answer == BOXES:
+        family = _FAMILIES.get(known.boxes or "", Settings())
+    else:
+        family = Settings()
     usual = PictureSpec()
     if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:  # for levels of 0..255, as in Caffe and OpenMMLab
         usual = PictureSpec(scale=1.0)

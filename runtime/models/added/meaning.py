@@ -91,7 +91,9 @@ def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     if last in _NORMALISING or last.endswith("Classifier"):
         return Source(GRAPH, Settings(answer=CLASS))
     if last == "Sigmoid":
-        return Source(ASSUMED, Settings(answer=LABELS)) if known.classes else Source(UNKNOWN, Settings(answer=TENSORS))
+        if known.classes:
+            return Source(ASSUMED, Settings(answer=LABELS))
+        return Source(UNKNOWN, Settings(answer=TENSORS))
     is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
     if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
         return Source(ASSUMED, Settings(answer=CLASS))
@@ -181,7 +183,9 @@ def _named_layout(seen: TrialRun) -> str | None:
         return "ssd"
     if seen.outputs.keys() >= {"detection_boxes", "detection_classes", "detection_scores"}:
         return "tensorflow"
-    return "torchvision" if seen.outputs.keys() == {"boxes", "labels", "scores"} and seen.outputs["boxes"].ndim == 2 else None
+    if seen.outputs.keys() == {"boxes", "labels", "scores"} and seen.outputs["boxes"].ndim == 2:
+        return "torchvision"
+    return None
 
 
 def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
@@ -201,7 +205,10 @@ def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
 
 
 def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
-    names = ("boxes", "min_confidence", "max_overlap") if settings.answer == BOXES else ("scores",)
+    if settings.answer == BOXES:
+        names = ("boxes", "min_confidence", "max_overlap")
+    else:
+        names = ("scores",)
     try:
         return msgspec.convert({"outputs": outputs} | {name: getattr(settings, name) for name in names}, Reading)
     except msgspec.ValidationError as exc:

@@ -59,13 +59,17 @@ def config_folder(onnx_file: Path) -> Path:
     """The folder with the configuration of an ONNX file.  Links are not resolved, because the hub's cache consists of links."""
     folder = onnx_file.absolute().parent
     has_own = (folder / CONFIG).is_file() or (folder / PREPROCESSOR).is_file()
-    return folder.parent if folder.name == "onnx" and not has_own else folder
+    if folder.name == "onnx" and not has_own:
+        return folder.parent
+    return folder
 
 
 def read_config(folder: Path) -> dict[str, Any]:
     """The content of a folder's `config.json`.  Empty if there is none, or if it is no JSON object."""
     try:
-        return _read(folder / CONFIG) if (folder / CONFIG).is_file() else {}
+        if (folder / CONFIG).is_file():
+            return _read(folder / CONFIG)
+        return {}
     except InvalidModel:
         return {}
 
@@ -164,7 +168,10 @@ _CONVNEXT_STRETCHES = 384
 
 def _preprocessor(path: Path, model_type: str) -> list[Source]:
     content = _read(path)
-    key = "image_processor_type" if "image_processor_type" in content else "feature_extractor_type"
+    if "image_processor_type" in content:
+        key = "image_processor_type"
+    else:
+        key = "feature_extractor_type"
     named = _checked(content.get(key, ""), str, f"{key} in {path}")
     kind = re.sub(r"(ImageProcessor|FeatureExtractor).*|_", "", named or model_type).lower()
     defaults = _DEFAULTS.get(kind, {})
@@ -189,7 +196,10 @@ def _geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     if not processor.do_resize or processor.size is None:
         return Settings(), False
     size = _as_size(processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict))
-    crop = _sides(_as_size(processor.crop_size, square=True)) if processor.do_center_crop else None
+    if processor.do_center_crop:
+        crop = _sides(_as_size(processor.crop_size, square=True))
+    else:
+        crop = None
     plain = processor.pad_size is None and size.longest_edge is None and (crop is not None or not processor.do_center_crop)
     if sides := _sides(size):
         if crop in {None, sides}:
@@ -209,12 +219,18 @@ def _geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
 def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
     """`square`: whether a single number means both sides, or the shorter one."""
     if isinstance(size, int):
-        return _Size(size, size) if square else _Size(shortest_edge=size)
-    return _Size(*size) if isinstance(size, tuple) else size
+        if square:
+            return _Size(size, size)
+        return _Size(shortest_edge=size)
+    if isinstance(size, tuple):
+        return _Size(*size)
+    return size
 
 
 def _sides(size: _Size) -> tuple[int, int] | None:
-    return (size.height, size.width) if size.height and size.width else None
+    if size.height and size.width:
+        return (size.height, size.width)
+    return None
 
 
 def _values(processor: _Processor) -> Settings:
@@ -222,7 +238,9 @@ def _values(processor: _Processor) -> Settings:
 
     def per_channel(value: float | tuple[float, ...] | None) -> tuple[float, ...] | None:
         values = (value,) * 3 if isinstance(value, float | int) else value
-        return values[::-1] if values and processor.do_flip_channel_order else values or None
+        if values and processor.do_flip_channel_order:
+            return values[::-1]
+        return values or None
 
     return Settings(
         colours="bgr" if processor.do_flip_channel_order else "rgb",
@@ -344,7 +362,9 @@ def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
     except (ImportError, RuntimeError):  # RuntimeError: torchvision does not fit torch
         return None
     subset = infer_imagenet_subset({"num_classes": config.num_classes})
-    return tuple(ImageNetInfo(subset).label_descriptions()) if subset else None
+    if subset:
+        return tuple(ImageNetInfo(subset).label_descriptions())
+    return None
 
 
 # ----------------------------------------------------------------
@@ -404,7 +424,10 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     channels = entry("channels", Channels, "3")
     settings = Settings(size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels)
     if metadata["task"] == "classify":
-        fit = Settings(fit="crop", resize=size[0], rounding="even") if size[0] == size[1] else Settings(fit="stretch")
+        if size[0] == size[1]:
+            fit = Settings(fit="crop", resize=size[0], rounding="even")
+        else:
+            fit = Settings(fit="stretch")
         settings = replace(settings, interpolation="bilinear", answer="class", scores="probabilities", classes=classes)
         return [Source(METADATA, fit), Source(METADATA, settings)]
     settings = replace(settings, interpolation="opencv", answer="tensors")
@@ -414,5 +437,8 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     if metadata["task"] == "detect":
         final = entry("end2end", bool, "False") or entry("args", dict[str, Any], "{}").get("nms")
         settings = replace(settings, answer="boxes", classes=classes, min_confidence=0.25)
-        settings = replace(settings, boxes="rows", max_overlap=1.0) if final else replace(settings, boxes="yolov8", max_overlap=0.7)
+        if final:
+            settings = replace(settings, boxes="rows", max_overlap=1.0)
+        else:
+            settings = replace(settings, boxes="yolov8", max_overlap=0.7)
     return [Source(METADATA, settings)]

@@ -121,7 +121,9 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         spec = replace(spec, pictures=picture_spec(settings, spec.own_inputs[0], channels))
     spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
     _check_all_used(spec, options)
-    return spec if options.variants else _with_default_variants(spec, network)
+    if options.variants:
+        return spec
+    return _with_default_variants(spec, network)
 
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
@@ -189,13 +191,18 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
 
 def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
     """The maker's pooling, unless the user wants another answer than an embedding."""
-    return read_pooling(folder, STEPS) if options.settings.answer in (None, "embedding") else ()
+    if options.settings.answer in (None, "embedding"):
+        return read_pooling(folder, STEPS)
+    return ()
 
 
 def _find_data(options: ModelOptions, network: _Network) -> _Data:
     source = options.example or options.data or options.unlabelled
     if options.example or is_array_file(source):
-        names = [value.name for value in onnx_file.inputs_of(network.model)] if network.model is not None else []
+        if network.model is None:
+            names = []
+        else:
+            names = [value.name for value in onnx_file.inputs_of(network.model)]
         return _Data(source, read_arrays(Path(source), names), [], has_pictures=False)
     if source and source not in BUILT_IN:
         check_exists(Path(source))
@@ -259,8 +266,14 @@ def _for_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: ModelOptio
 def _for_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
     types = tuple(with_channels(own, options.shape) for own in spec.own_inputs)
     pixels, is_fixed = pixels_input(types, options, known.size)
-    origin = OPTION if options.shape else GRAPH if is_fixed and spec.graph is not None else ASSUMED
-    sources = [] if origin == ASSUMED and known.size else [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
+    if options.shape:
+        origin = OPTION
+    else:
+        origin = GRAPH if is_fixed and spec.graph is not None else ASSUMED
+    if origin == ASSUMED and known.size:
+        sources = []
+    else:
+        sources = [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
     return _typical(replace(spec, own_inputs=types, pictures=PictureSpec(), scale_pixels=True), [pixels], sources)
 
 
@@ -268,7 +281,10 @@ def _for_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path],
     rate_hz = known.sampling_rate_hz or (read_rate_hz(sounds[0]) if sounds else 0)
     inputs = typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
     if rate_hz and can_take_sounds(inputs):
-        origin = OPTION if options.shape else ASSUMED if None in (spec.own_inputs[0].shape or ())[1:] else GRAPH
+        if options.shape:
+            origin = OPTION
+        else:
+            origin = ASSUMED if None in (spec.own_inputs[0].shape or ())[1:] else GRAPH
         spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
         return _typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
     if sounds:
@@ -387,7 +403,9 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
     known, origins = merge(sources)
     count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
-        return [] if known.classes else [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
+        if known.classes:
+            return []
+        return [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
     if known.classes and (origins["classes"] == OPTION or _are_names(known.classes) or set(folders) <= set(known.classes)):
         return []
     if len(folders) != count:

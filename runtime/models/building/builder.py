@@ -146,7 +146,10 @@ def _test_lossy_choices(
     spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], tested: Examples | None, directory: Path, progress: Progress
 ) -> None:
     """An added model keeps too few examples for a bound of each class, so its data are read again.  `tested`: those that exits left."""
-    seen = calibration_inputs(splits["train"]) if tested is None else splits["train"].list_inputs()
+    if tested is None:
+        seen = calibration_inputs(splits["train"])
+    else:
+        seen = splits["train"].list_inputs()
     if len(manifest.exit_ends) > 1:
         seen += splits["validation"].list_inputs()
     if spec.is_untouched and tested is None:
@@ -156,7 +159,9 @@ def _test_lossy_choices(
 
 def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
     """The function from the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
-    return OwnInputs(spec).convert if spec.is_untouched else list
+    if spec.is_untouched:
+        return OwnInputs(spec).convert
+    return list
 
 
 def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
@@ -271,7 +276,10 @@ def _with_kept_variants(
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
     if graph is not None:
-        forms = forms if spec.graph is None else {DENSE: Exported(graph.model, *onnx_file.graph_size(graph.model))}
+        if spec.graph is None:
+            forms = forms
+        else:
+            forms = {DENSE: Exported(graph.model, *onnx_file.graph_size(graph.model))}
         names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
         notes += spec.notes
     if EXACT not in kept:
@@ -288,7 +296,9 @@ def _with_kept_variants(
 
 def _reason(exc: Exception) -> str:
     """What went wrong, without the advice after it."""
-    return str(exc).partition("; ")[0] if isinstance(exc, DrlctlError) else f"its graph cannot be rewritten ({str(exc).strip()[:200]})"
+    if isinstance(exc, DrlctlError):
+        return str(exc).partition("; ")[0]
+    return f"its graph cannot be rewritten ({str(exc).strip()[:200]})"
 
 
 def _cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
@@ -298,7 +308,9 @@ def _cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case
     if difference_of(original.answer(requests[0]), answers[0]).relative > TOLERANCE:
         return []
     cases = [Case(inputs, outputs) for inputs, outputs in zip(requests, answers, strict=True)]
-    return [*cases, *_with_other_shapes(spec, original, requests[0])] if spec.is_untouched else cases
+    if spec.is_untouched:
+        return [*cases, *_with_other_shapes(spec, original, requests[0])]
+    return cases
 
 
 def _with_other_shapes(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:

@@ -108,7 +108,10 @@ class CheckedVariants:
         if difference.error:
             raise InvalidModel(f"the converted graph fails where the untouched model does not: {difference.error}")
         if difference.relative > self.tolerance:
-            size = f"by up to {difference.absolute:.3g}" if math.isfinite(difference.absolute) else "in their shapes or types"
+            if math.isfinite(difference.absolute):
+                size = f"by up to {difference.absolute:.3g}"
+            else:
+                size = "in their shapes or types"
             raise InvalidModel(f"the outputs of the converted graph differ from those of the untouched model {size}")
 
 

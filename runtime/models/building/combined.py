@@ -100,7 +100,10 @@ def _check(models: Sequence[Manifest]) -> None:
 def _kind_of_input(model: Manifest) -> str:
     if model.pictures is not None:
         return f"pictures with {model.input.shape[1]} channels"
-    sounds = f" at {model.sampling_rate_hz} Hz{', standardised' * model.standardises_sounds}" if model.sampling_rate_hz else ""
+    if model.sampling_rate_hz:
+        sounds = f" at {model.sampling_rate_hz} Hz{', standardised' * model.standardises_sounds}"
+    else:
+        sounds = ""
     return ", ".join(map(str, model.own_inputs or model.input_types)) + sounds
 
 

@@ -92,7 +92,9 @@ def by_example(found: Arrays, types: Sequence[TensorType], source: object) -> li
 
 def has_dtype(array: np.ndarray, own: TensorType) -> bool:
     """Whether the elements of an array have the type of an input."""
-    return array.dtype.kind in "OU" if own.dtype == TEXT else array.dtype == own.dtype
+    if own.dtype == TEXT:
+        return array.dtype.kind in "OU"
+    return array.dtype == own.dtype
 
 
 def _examples_of(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:

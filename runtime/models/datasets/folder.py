@@ -97,13 +97,17 @@ def _find_parts(path: Path) -> dict[Path, str]:
     if parts := _match_parts(path):
         return parts
     inner = [parts for parts in map(_match_parts, visible(path)) if len(parts) > 1]
-    return inner[0] if len(inner) == 1 else {path: "train"}
+    if len(inner) == 1:
+        return inner[0]
+    return {path: "train"}
 
 
 def _match_parts(path: Path) -> dict[Path, str]:
     """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, as beside `bus`."""
     parts = {child: part for name, part in PART_NAMES.items() for child in visible(path, "*/") if child.name.lower() == name}
-    return parts if any(_walk_folders(child) for child, part in parts.items() if part == "train") else {}
+    if any(_walk_folders(child) for child, part in parts.items() if part == "train"):
+        return parts
+    return {}
 
 
 def _walk_folders(folder: Path) -> list[Path]:

@@ -67,7 +67,10 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
             outputs = output_of_folders(classes, spec.classes)
             parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
     else:
-        files = find_sounds(Path(spec.dataset), "**/*") if is_sound else find_all_pictures(Path(spec.dataset))
+        if is_sound:
+            files = find_sounds(Path(spec.dataset), "**/*")
+        else:
+            files = find_all_pictures(Path(spec.dataset))
         classes = ()
         parts = {"test": [(file, NO_LABEL) for file in files]}
     total = sum(map(len, parts.values()))
@@ -97,7 +100,10 @@ def _sample_arrays(spec: ModelSpec, path: Path, sizes: dict[str, int]) -> tuple[
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
     first, *further = by_example(found, spec.own_inputs, path)
-    labels = np.full(len(first), NO_LABEL, dtype=np.int64) if found.labels is None or spec.labels == "network" else found.labels
+    if found.labels is None or spec.labels == "network":
+        labels = np.full(len(first), NO_LABEL, dtype=np.int64)
+    else:
+        labels = found.labels
     chosen = _choose({"train": list(range(len(first)))}, sizes, np.random.default_rng(spec.fit.seed))
     every = Examples(images=first, labels=labels, further=tuple(further))
     return spec.classes or found.classes, {part: every.rows(np.array(rows)) for part, rows in chosen.items()}

@@ -53,7 +53,9 @@ def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool 
 
 
 def _name(file: Path | bytes) -> str:
-    return str(file) if isinstance(file, Path) else f"the file of {len(file)} bytes"
+    if isinstance(file, Path):
+        return str(file)
+    return f"the file of {len(file)} bytes"
 
 
 def _read(file: Path | bytes) -> tuple[int, np.ndarray]:

@@ -88,7 +88,9 @@ def exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
     if len(shapes) > 1 or any(entry.key == ANSWER_KEY for entry in graph.metadata_props):
         return (outputs,)
     _, _, branches, end = _layout(graph, dependent_nodes(graph), each)
-    return each if len({end, *(position for position, _ in branches)}) == len(outputs) else (outputs,)
+    if len({end, *(position for position, _ in branches)}) == len(outputs):
+        return each
+    return (outputs,)
 
 
 Branch = tuple[int, set[str]]
@@ -157,7 +159,9 @@ def _last_weighted(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> i
         if is_matrix and computed.isdisjoint(node.output):
             matrices.update(node.output)
     weighted = [index for index, node in enumerate(nodes) if not matrices.isdisjoint(node.input)]
-    return weighted[-1] if weighted else len(nodes) - 1
+    if weighted:
+        return weighted[-1]
+    return len(nodes) - 1
 
 
 def _check_depths(depths: Sequence[int], num_nodes: int) -> None:

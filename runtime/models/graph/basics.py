@@ -50,4 +50,6 @@ def channel_axis(shape: Sequence[int]) -> int:
     """The axis of the channels: [N, F], tokens [N, T, F], or pictures [N, C, H, W] or [N, H, W, C]."""
     if len(shape) < 4:
         return len(shape) - 1
-    return 3 if shape[1] == shape[2] != shape[3] else 1
+    if shape[1] == shape[2] != shape[3]:
+        return 3
+    return 1

@@ -47,7 +47,10 @@ def for_batches(
         _check_operators(segment.graph, ranks)
         if any(spec.shape[:1] != (1,) for spec in typical):
             raise InvalidConfig("an input has no batch axis")
-        opened = open_batch_axis(segment) if all(map(has_fixed_shape, segment.graph.input)) else segment
+        if all(map(has_fixed_shape, segment.graph.input)):
+            opened = open_batch_axis(segment)
+        else:
+            opened = segment
         check_batch_axis(segment, opened, typical, weights=weights)
     except InvalidConfig as exc:
         return segment, str(exc)
@@ -117,7 +120,10 @@ def check_batch_axis(
             raise InvalidConfig(f"output {value.name!r} has no batch axis")
         wanted = np.concatenate(expected).astype(np.float64)
         step = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
-        tolerance = 1e-4 * float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0)) if found.dtype.kind == "f" else step
+        if found.dtype.kind == "f":
+            tolerance = 1e-4 * float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0))
+        else:
+            tolerance = step
         if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
             raise InvalidConfig(
                 f"output {value.name!r} differs between single rows and a batch of {num_rows}, so the model mixes its batch"

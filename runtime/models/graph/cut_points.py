@@ -67,7 +67,9 @@ def node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
 def _inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
     """The dimension over which a matrix product sums."""
     transposed = any(attribute.name == "transA" and attribute.i for attribute in node.attribute)
-    return ins[0][0 if transposed else -1] if ins[0] else 0
+    if ins[0]:
+        return ins[0][0 if transposed else -1]
+    return 0
 
 
 MAX_STAGES = 8
@@ -109,7 +111,10 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
     found = []
     flops = 0
     for position in range(backbone.end + 1):
-        tensors = backbone.alive(position) if position else tuple(value.name for value in graph.input)
+        if position:
+            tensors = backbone.alive(position)
+        else:
+            tensors = tuple(value.name for value in graph.input)
         required = position == 0 or position in exits
         specs = _specs(tensors, values, required=required)
         if specs is not None and (required or (len(specs) <= MAX_CUT_TENSORS and fused.isdisjoint(tensors))):

@@ -104,7 +104,10 @@ def _is_chain(nodes: Nodes, fed: str, known: set[str]) -> bool:
 def _difference(ours: Nodes, theirs: Nodes) -> str:
     pairs = zip_longest((node.op_type for node in ours), (node.op_type for node in theirs), fillvalue="nothing")
     place, (here, there) = next(((index, pair) for index, pair in enumerate(pairs) if pair[0] != pair[1]), (0, ("", "")))
-    where = f"operation {place} is {there} in place of {here}" if here else "the connections differ"
+    if here:
+        where = f"operation {place} is {there} in place of {here}"
+    else:
+        where = "the connections differ"
     return (
         f"the variant's graph does not match the reference: it has {len(theirs)} operations, the reference {len(ours)}, and {where};"
         " a variant may only change shapes and add one chain of operators"

@@ -155,7 +155,9 @@ def precision(model: onnx.ModelProto) -> str:
     """How a file stores its weights: "quantised", "float16", or "" for full precision."""
     if any(part in node.op_type for node in model.graph.node for part in ("uantizeLinear", "QLinear", "Integer", "NBits")):
         return "quantised"
-    return "float16" if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _tensors(model.graph)) else ""
+    if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _tensors(model.graph)):
+        return "float16"
+    return ""
 
 
 def graph_size(model: onnx.ModelProto) -> tuple[int, int]:

@@ -90,7 +90,10 @@ def export_graph(
     inputs = (example,) if isinstance(example, torch.Tensor) else tuple(example)
     answer = check_outputs(network.eval(), example)
     listed = is_listed(answer)
-    names = None if listed else [name if keeps_names else f"answer.{name}" for name in name_tensors(answer)]
+    if listed:
+        names = None
+    else:
+        names = [name if keeps_names else f"answer.{name}" for name in name_tensors(answer)]
     exported = network if listed else _ListedAnswer(network).eval()
     shapes = None
     if is_varying:
@@ -129,7 +132,10 @@ def check_outputs(network: nn.Module, example: Example) -> Any:
         with torch.no_grad():
             answer = network(*inputs)
     except Exception as exc:
-        advice = "; a network with several inputs needs all, like --input 1x8,mask=1x8" if isinstance(exc, TypeError) else ""
+        if isinstance(exc, TypeError):
+            advice = "; a network with several inputs needs all, like --input 1x8,mask=1x8"
+        else:
+            advice = ""
         failure = f"{type(exc).__name__}: {_first_line(exc)}{advice}"
         raise InvalidModel(f"{type(network).__name__} fails on an input of {shapes}: {failure}") from exc
     if not name_tensors(answer):

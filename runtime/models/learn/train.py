@@ -80,7 +80,10 @@ def train_network(
     if num_batches < 1:
         raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
     height, width = _training_size(whole, images) if spec.photographs else images.shape[2:]
-    change = partial(_random_parts, size=(height, width)) if spec.photographs else partial(_shifted, limit=spec.max_shift_pixels)
+    if spec.photographs:
+        change = partial(_random_parts, size=(height, width))
+    else:
+        change = partial(_shifted, limit=spec.max_shift_pixels)
     frozen, network = split_frozen(whole, images[:1, :, :height, :width])
     groups = parameter_groups(network, spec.learning_rate, spec.new_layers_factor)
     optimiser = torch.optim.AdamW(groups)

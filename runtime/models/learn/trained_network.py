@@ -40,7 +40,9 @@ class ListedLogits(nn.Module):
     def forward(self, image: torch.Tensor) -> list[torch.Tensor]:
         """uint8 [N, C, H, W] -> logits [N, num_classes] of each exit"""
         answer = self.network(image)
-        return [answer] if self.is_tensor else list(name_tensors(answer).values())
+        if self.is_tensor:
+            return [answer]
+        return list(name_tensors(answer).values())
 
 
 def untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:
@@ -50,7 +52,10 @@ def untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.nda
     if spec.has_labels and not spec.is_untouched and num_classes and isinstance(example, torch.Tensor):
         with seeded(spec.fit.seed):
             return trainable_network(spec, num_classes, example)
-    network = own_network(spec) if spec.is_untouched else _with_exits(spec, own_network(spec), example)
+    if spec.is_untouched:
+        network = own_network(spec)
+    else:
+        network = _with_exits(spec, own_network(spec), example)
     check_outputs(network.eval(), example)
     return network
 
@@ -60,7 +65,9 @@ def own_network(spec: ModelSpec) -> nn.Module:
     assert spec.factory is not None
     network = _with_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
     names = tuple(spec.inputs if spec.input_name else spec.further_inputs)
-    return KeywordInputs(network, names) if names else network
+    if names:
+        return KeywordInputs(network, names)
+    return network
 
 
 def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Callable[[float], None]) -> nn.Module:
@@ -94,7 +101,10 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
     Raises InvalidModel if the network does not fit the data, and InvalidConfig unless there is one weight per exit.
     """
     assert spec.factory is not None
-    arguments = spec.arguments if width == 1.0 else spec.arguments | {"width": width * spec.arguments.get("width", 1.0)}
+    if width == 1.0:
+        arguments = spec.arguments
+    else:
+        arguments = spec.arguments | {"width": width * spec.arguments.get("width", 1.0)}
     network = call_factory(spec.factory, arguments)
     if width == 1.0:
         network = _with_weights(spec, network)

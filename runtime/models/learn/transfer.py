@@ -85,7 +85,9 @@ def parameter_groups(network: nn.Module, learning_rate: float, new_layers_factor
 def _num_outputs(layer: nn.Module) -> int:
     if isinstance(layer, nn.Linear):
         return layer.out_features
-    return layer.out_channels if isinstance(layer, nn.Conv2d) else 0
+    if isinstance(layer, nn.Conv2d):
+        return layer.out_channels
+    return 0
 
 
 def freeze_start(network: nn.Module, image: torch.Tensor, share: float) -> None:

@@ -12,7 +12,9 @@ def scaled(channels: int, width: float, multiple: int = 8) -> int:
     """
     exact = channels * width
     rounded = max(multiple, int(exact + multiple / 2) // multiple * multiple)
-    return rounded if rounded >= 0.9 * exact else rounded + multiple
+    if rounded >= 0.9 * exact:
+        return rounded
+    return rounded + multiple
 
 
 def conv_norm(in_channels: int, out_channels: int, kernel: int = 3, *, stride: int = 1, groups: int = 1) -> nn.Sequential:

@@ -25,7 +25,10 @@ _LIGHTNING = "model."
 def as_safetensors(path: Path) -> bytes:
     """The state dict in a file of safetensors or of `torch.save`.  No code in the file is executed.  Raises InvalidModel."""
     try:
-        state = load_state(path.read_bytes()) if path.suffix == ".safetensors" else torch.load(path, map_location="cpu", weights_only=True)
+        if path.suffix == ".safetensors":
+            state = load_state(path.read_bytes())
+        else:
+            state = torch.load(path, map_location="cpu", weights_only=True)
     except (OSError, SafetensorError, RuntimeError, EOFError, pickle.UnpicklingError) as exc:
         reason = str(exc).partition("\n")[0]
         raise InvalidModel(

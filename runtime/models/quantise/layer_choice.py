@@ -71,7 +71,9 @@ def input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[s
     output = activations[node.output[0]]
     variance = float((output.squares - np.square(output.means)).sum())
     noise = float(np.square(weight, dtype=np.float64).sum()) * activations[node.input[0]].scale ** 2 / 12  # of a uniform distribution
-    return math.sqrt(noise / variance) if variance > 0 else 0.0
+    if variance > 0:
+        return math.sqrt(noise / variance)
+    return 0.0
 
 
 def _convolutions_before(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:

@@ -166,7 +166,10 @@ def _add_biases(graph: onnx.GraphProto, convolutions: Sequence[onnx.NodeProto]) 
         given = node.input[2] if len(node.input) > 2 else ""
         if weight is None or (given and given not in tensors):
             continue
-        bias = numpy_helper.to_array(tensors[given]) if given else np.zeros(weight.dims[0], np.float32)
+        if given:
+            bias = numpy_helper.to_array(tensors[given])
+        else:
+            bias = np.zeros(weight.dims[0], np.float32)
         name = f"{node.output[0]}_bias"
         graph.initializer.append(numpy_helper.from_array(bias, name))
         node.input[:] = [*node.input[:2], name]

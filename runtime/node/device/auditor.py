@@ -219,7 +219,10 @@ class Auditor:
         if not self._limit:
             return []
         shares = [0.0]
-        notes = [f"{self._num_unchecked} lossy answers could not be audited"] if self._num_unchecked >= BLIND_AFTER else []
+        if self._num_unchecked >= BLIND_AFTER:
+            notes = [f"{self._num_unchecked} lossy answers could not be audited"]
+        else:
+            notes = []
         is_at_risk = bool(notes) or self._num_answers < self._alarmed_until
         for hosted in self._node.models.in_use.values():
             allowance = self.find_allowance(hosted)

@@ -165,7 +165,9 @@ class Decider:
     def _fallback_for(self, request: DeviceRequest) -> Fallback | None:
         if request.policy is not None:
             return request.policy.fallback
-        return self.fallback if request.task.model == self._node.models.names[0] else None
+        if request.task.model == self._node.models.names[0]:
+            return self.fallback
+        return None
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         try:
@@ -180,7 +182,9 @@ class Decider:
 
     def _awaiting(self, request_id: int) -> DeviceRequest | None:
         request = self._requests.get(request_id)
-        return request if request is not None and request.task.state == "deciding" else None
+        if request is not None and request.task.state == "deciding":
+            return request
+        return None
 
     # ------------------------------------------------------------ trying again
 
@@ -205,7 +209,9 @@ class Decider:
     def _deciding_client(self, request_id: int) -> bytes | None:
         """The client whose request this is, if it decides its requests."""
         client = self._node.clients.get(client_of(request_id))
-        return client.peer if client is not None and client.decides else None
+        if client is not None and client.decides:
+            return client.peer
+        return None
 
     def on_connection(self, event: ConnectionChanged) -> None:
         """Report at once on a new connection to the controller, which answers with its releases."""
@@ -259,7 +265,10 @@ class Decider:
     def view_goals(self, at_s: float) -> GoalViews:
         """How the device stands with its goals."""
         views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
-        note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
+        if at_s - self._omitted_at_s < IDLE_PERIOD_S:
+            note = "reports have only a sample of the requests"
+        else:
+            note = ""
         return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
 
     @property
@@ -294,7 +303,9 @@ class Decider:
 
     def _routes(self, at_s: float) -> tuple[RouteReport, ...]:
         """Only a controller reads them."""
-        return self._edges.reports(at_s) if self._edges is not None and self._controller else ()
+        if self._edges is not None and self._controller:
+            return self._edges.reports(at_s)
+        return ()
 
     def _summarise_state(self, at_s: float) -> object:
         node = self._node

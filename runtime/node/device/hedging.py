@@ -72,7 +72,9 @@ def _on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
 def hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> float:
     """When the device begins; infinite if even the fastest backup would have to begin before the answer is overdue."""
     latest_s = expires_at_s - RESERVE * backup_s
-    return (expected_at_s + latest_s) / 2 if expected_at_s < latest_s else math.inf
+    if expected_at_s < latest_s:
+        return (expected_at_s + latest_s) / 2
+    return math.inf
 
 
 def may_begin(wait_s: float, backup_s: float, left_s: float) -> bool:

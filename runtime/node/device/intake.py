@@ -121,7 +121,10 @@ class Intake:
     def inspection(self, request: DeviceRequest) -> Inspect | None:
         """The instruction to inspect the input for the filter and the cache; None if neither needs it."""
         task = request.task
-        side = self.streams.config.side if self.streams is not None and request.stream is not None and not task.fresh else 0
+        if self.streams is not None and request.stream is not None and not task.fresh:
+            side = self.streams.config.side
+        else:
+            side = 0
         if not side and (task.fresh or not self._node.cache.in_use):
             return None
         return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side)
@@ -130,7 +133,10 @@ class Intake:
         """End the task of an unchanged frame, and return the answer to the last processed one. None for other inputs."""
         if self.streams is None or request.stream is None or event.thumbnail is None:
             return None
-        at_s = request.submit.frame_at_s if request.submit.frame_at_s is not None else request.task.arrived_at_s
+        if request.submit.frame_at_s is None:
+            at_s = request.task.arrived_at_s
+        else:
+            at_s = request.submit.frame_at_s
         request.filter_result = self.streams.check(request.stream, event.thumbnail, at_s)
         last = self.streams.answer(request.stream)
         if not request.filter_result.skip or last is None or (request.submit.with_output and not last.outputs.frames):

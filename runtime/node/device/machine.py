@@ -266,11 +266,15 @@ class DeviceMachine:
         self.decider.accepted()
         self.outcomes.accepted(request)
         inspection = self.intake.inspection(request)
-        return [inspection] if inspection is not None else self._decide(request, event.at_s)
+        if inspection is not None:
+            return [inspection]
+        return self._decide(request, event.at_s)
 
     def _next_version(self, submit: Submit) -> str:
         hosted = self.decider.policies.next_model(submit.model)
-        return hosted.version if hosted is not None and submit.version not in ("", hosted.version) else ""
+        if hosted is not None and submit.version not in ("", hosted.version):
+            return hosted.version
+        return ""
 
     def _on_inspected(self, event: Inspected) -> Effects:
         task = self.node.pipeline.inspected(event)

@@ -67,7 +67,10 @@ class Observer:
         if request.is_of_application:  # policies know only the reported speed, and admission control knows the latest computations
             own = msgspec.structs.replace(own, backlog_s=own.backlog_s + self._node.scheduler.expect_excess_s(at_s))
         device = node_view(own, sum(other.computes_on[0] for other in self._requests.values()), own.time_factor, self._own_cores)
-        gap_s = max(0.0, at_s - self._trends_at_s) if self.trends.num_requests else request.submit.deadline_s
+        if self.trends.num_requests:
+            gap_s = max(0.0, at_s - self._trends_at_s)
+        else:
+            gap_s = request.submit.deadline_s
         client = self._node.clients.get(client_of(task.request_id))
         return Observation(
             request_id=task.request_id,

@@ -59,7 +59,9 @@ def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) 
         is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
     except MalformedMessage:
         return None
-    return ExitAnswer(prediction=None, confidence=None, exit=exit) if is_valid else None
+    if is_valid:
+        return ExitAnswer(prediction=None, confidence=None, exit=exit)
+    return None
 
 
 def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload) -> bool:
@@ -175,7 +177,9 @@ class Outcomes:
 def _busy_s(task: Task, at_s: float) -> float:
     """Time of the task's computation on the device. The rows of a batch share its duration."""
     until_s = task.computed_at_s or min(at_s, task.expires_at_s)
-    return (until_s - task.started_at_s) / task.rows if task.started_at_s else 0.0
+    if task.started_at_s:
+        return (until_s - task.started_at_s) / task.rows
+    return 0.0
 
 
 def _is_right(request: DeviceRequest, answer: ExitAnswer | None) -> bool | None:

@@ -110,7 +110,9 @@ class Routes:
     def adapted(self, task: Task, decision: Decision) -> Decision:
         """The decision for a task's route. On the direct one, the cloud also computes the stages of the edge."""
         p, q = decision.cuts
-        return replace(decision, cuts=(p, p)) if p < q and self.is_direct(task) else decision
+        if p < q and self.is_direct(task):
+            return replace(decision, cuts=(p, p))
+        return decision
 
     def offloads(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
         """A decision sends a request up. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
@@ -196,7 +198,9 @@ class Routes:
         """A cost model that follows reported speeds has those of the home edge, so other servers are compared with that."""
         home = (*self._node.speeds, server)[1]
         factor = server.time_factor_to(home, task.hosted.version)
-        return factor * cloud_time_factor(task.hosted.manifest) if server.tier == "cloud" else factor
+        if server.tier == "cloud":
+            return factor * cloud_time_factor(task.hosted.manifest)
+        return factor
 
     def _avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
         """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
@@ -236,7 +240,9 @@ def cloud_time_factor(manifest: Manifest) -> float:
     whole = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1)
     edge_s = manifest.expected_s(replace(whole, cuts=(0, manifest.num_stages)), "edge")
     cloud_s = manifest.expected_s(whole, "cloud")
-    return cloud_s / edge_s if 0 < cloud_s < math.inf and 0 < edge_s < math.inf else 1.0
+    if 0 < cloud_s < math.inf and 0 < edge_s < math.inf:
+        return cloud_s / edge_s
+    return 1.0
 
 
 def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:

@@ -56,7 +56,9 @@ class WaitingRoom:
     @property
     def next_tick_at_s(self) -> float:
         """When the next wait ends at the latest."""
-        return self._ends[0][0] if self._ends else math.inf
+        if self._ends:
+            return self._ends[0][0]
+        return math.inf
 
     def _must_wait(self, request: DeviceRequest, at_s: float) -> bool:
         servers = [peer.connection for peer in self._node.peers.routes]

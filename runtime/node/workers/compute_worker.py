@@ -257,7 +257,10 @@ class ComputeWorker:
 
     def _least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
-        again = (lambda: _codec_s(job, unpack(job.payload), pack(tensors, payload.codec))) if took_s else None
+        if took_s:
+            again = lambda: _codec_s(job, unpack(job.payload), pack(tensors, payload.codec))
+        else:
+            again = None
         return self._codecs.add(key, took_s, again)
 
 
@@ -317,7 +320,9 @@ class DelayLine:
 
 
 def _first(job: Job) -> Run:
-    return job.rows[0] if isinstance(job, RunBatch) else job
+    if isinstance(job, RunBatch):
+        return job.rows[0]
+    return job
 
 
 def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
@@ -326,7 +331,10 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
         reference_s = affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
-    unsure = pack([answer.unsure]) if engine.manifest.models and answer.exit is None and answer.unsure is not None else None
+    if engine.manifest.models and answer.exit is None and answer.unsure is not None:
+        unsure = pack([answer.unsure])
+    else:
+        unsure = None
     return _Ran([answer.tensors], answer.exit, answer.reference_s, unsure)
 
 

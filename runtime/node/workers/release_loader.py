@@ -265,12 +265,18 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:
             self._measure_power(prepared[0][1])
-        limits = self._configurator.read_limits(release.description) if self._configurator is not None else DEFAULT_LIMITS
+        if self._configurator is None:
+            limits = DEFAULT_LIMITS
+        else:
+            limits = self._configurator.read_limits(release.description)
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
         self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
-        moved_to = release.moved_to(self._config.name, ring.own.public) if ring is not None else None
+        if ring is None:
+            moved_to = None
+        else:
+            moved_to = release.moved_to(self._config.name, ring.own.public)
         return ReleaseLoaded(
             ref=ref,
             models=tuple(copied for copied, _ in prepared),

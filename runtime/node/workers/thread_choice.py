@@ -29,7 +29,9 @@ class ThreadChoice:
         if min(len(several_s), len(one_s)) < NUM_FIRST:
             return len(several_s) <= len(one_s)
         is_faster = statistics.median(several_s) < statistics.median(one_s)
-        return is_faster if self._num_runs % TRY_EVERY else not is_faster
+        if self._num_runs % TRY_EVERY:
+            return is_faster
+        return not is_faster
 
     def add(self, threaded: bool, took_s: float) -> None:
         """Add the duration of a run."""

@@ -61,7 +61,9 @@ def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:
         table=Path(config.file).name,
         table_cuts=tuple(range(num_blocks + 1)),
     )
-    return merge_blocks(profile, (*config.cuts, *exit_ends)) if config.cuts else profile
+    if config.cuts:
+        return merge_blocks(profile, (*config.cuts, *exit_ends))
+    return profile
 
 
 def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
@@ -127,9 +129,10 @@ def _variant(
         stage_s[tier] = tuple(seconds[tier, block - 1, block] for block in range(1, num_blocks + 1))
     needed = range(num_blocks) if any(stage_s.values()) else range(1)
     if unknown := [cut for cut in needed if cut not in own_sizes]:
-        what = (
-            f"bytes after block {unknown[0]}" if unknown[0] else "size of the input: add a row with block 0 and its bytes, or input_bytes"
-        )
+        if unknown[0]:
+            what = f"bytes after block {unknown[0]}"
+        else:
+            what = "size of the input: add a row with block 0 and its bytes, or input_bytes"
         raise InvalidTable(f"{config.file} has no {what}")
     exits = [_exit_shares(name, rows, end, num_blocks, config) for end in exit_ends]
     correct, taken = make_answers(exits)
@@ -164,7 +167,9 @@ def _exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: 
     known = [each.exit for each in rows if each.stop == end and each.exit is not None]
     if not known and end < num_blocks:
         raise InvalidTable(f"{config.file} has no accuracy of {name!r} after block {end}, where other variants have an exit")
-    return known[0] if known else ExitShares(accuracy=1.0)
+    if known:
+        return known[0]
+    return ExitShares(accuracy=1.0)
 
 
 def _first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, float]:

@@ -84,4 +84,6 @@ def _same(cell: str, value: str) -> bool:
 
 def _shortest(cell: str) -> str:
     """`22` for `22.0`, and every other text as it is."""
-    return cell.rstrip("0").rstrip(".") if re.fullmatch(r"\d+\.0+", cell) else cell
+    if re.fullmatch(r"\d+\.0+", cell):
+        return cell.rstrip("0").rstrip(".")
+    return cell

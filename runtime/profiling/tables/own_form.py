@@ -96,7 +96,10 @@ def _measured(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockM
         raise InvalidTable(f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got {filled['block']!r}")
     stop = int(block[2] or int(block[1]) + 1 - config.first_block)
     is_input = stop == 0
-    tier = None if is_input and not filled["tier"] else tier_of(filled["tier"], config, row.place)
+    if is_input and not filled["tier"]:
+        tier = None
+    else:
+        tier = tier_of(filled["tier"], config, row.place)
     if tier is None and not is_input:
         return None
     numbers = {

@@ -310,7 +310,9 @@ class Connection:
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Size of the payload; 0 after its acknowledgement."""
         transfer = self._on_the_way.get(transfer_id)
-        return transfer.num_bytes if transfer is not None else 0
+        if transfer is None:
+            return 0
+        return transfer.num_bytes
 
     # ------------------------------------------------------------ views
 

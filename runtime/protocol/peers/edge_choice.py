@@ -125,13 +125,17 @@ class EdgeChoice:
             edge.connection.on_leaving()
         if offer.request_id:
             edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
-        return self._update(at_s) if edge.successor != successor else []
+        if edge.successor != successor:
+            return self._update(at_s)
+        return []
 
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
         """Ask for an offer. The id is the time in microseconds, so the answer tells the round-trip time."""
         used_by = self._name if edge in self._peers.active else None
         query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.rest_s > 0)
-        return [Send(target="up", peer=edge.name, message=query)] if edge.is_open else []
+        if edge.is_open:
+            return [Send(target="up", peer=edge.name, message=query)]
+        return []
 
     def _update(self, at_s: float) -> list[Instruction]:
         """Connect to new edges, forget old ones, and ask for offers."""
@@ -185,7 +189,9 @@ class EdgeChoice:
         out: list[Instruction] = [*current.connection.take_notes()]
         is_in_use = edge in self._peers.further
         self._peers.use(edge)
-        return out if is_in_use else [*out, *self._begin(edge, at_s)]
+        if is_in_use:
+            return out
+        return [*out, *self._begin(edge, at_s)]
 
     def _update_routes(self, at_s: float) -> list[Instruction]:
         """Use each edge that is ready, at one of its addresses."""
@@ -275,7 +281,9 @@ class EdgeChoice:
             others = edge.offer.load.nodes[0].other_versions if edge.offer.load.nodes else ()
             for model, version in self._versions.items():
                 if edge.offer.models.get(model) != version and version not in others:
-                    return f"has another version of {model}" if model in edge.offer.models else f"does not have {model}"
+                    if model in edge.offer.models:
+                        return f"has another version of {model}"
+                    return f"does not have {model}"
         return ""
 
     def _aliases(self, edge: Peer) -> list[Peer]:
@@ -312,7 +320,10 @@ class EdgeChoice:
 
     def _report(self, name: str, edge: Peer, at_s: float) -> RouteReport:
         state = self._state(edge)[:MAX_NAME_CHARS]
-        nodes = edge.connection.telemetry(at_s) if state == IN_USE else edge.offer.load.nodes if edge.offer and edge.answers else ()
+        if state == IN_USE:
+            nodes = edge.connection.telemetry(at_s)
+        else:
+            nodes = edge.offer.load.nodes if edge.offer and edge.answers else ()
         if not nodes:
             return RouteReport(edge=name, state=state, num_sent=edge.num_sent)
         return RouteReport(

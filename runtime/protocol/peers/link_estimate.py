@@ -172,12 +172,16 @@ def needs_probe(link: LinkEstimate, at_s: float) -> bool:
 
 def age_s(link: LinkEstimate, at_s: float) -> float:
     """Time since the last measurement of the rate."""
-    return at_s - link.measured_at_s if link.measured_at_s > -math.inf else UNKNOWN_AGE_S
+    if link.measured_at_s > -math.inf:
+        return at_s - link.measured_at_s
+    return UNKNOWN_AGE_S
 
 
 def recent_answer_s(link: LinkEstimate, at_s: float) -> float:
     """The sending time of a large answer; 0 if it was not measured lately."""
-    return link.answer_s if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s else 0.0
+    if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s:
+        return link.answer_s
+    return 0.0
 
 
 def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
@@ -188,7 +192,10 @@ def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
         return 0.0
     share = num_bytes / link.last_bytes
-    growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S) if link.last_bytes > 2 * PROBE_BYTES else 0.0
+    if link.last_bytes > 2 * PROBE_BYTES:
+        growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S)
+    else:
+        growing_s = 0.0
     return min(share, 1.0) * link.last_s + max(share - 1.0, 0.0) * growing_s
 
 
@@ -210,7 +217,9 @@ def lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
 
     It is at most half of `left_s`, so that requests are tried. Source: Jacobson, Congestion avoidance and control, SIGCOMM 1988.
     """
-    return min(link.late_s + 2 * link.late_deviation_s, left_s / 2) if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
+    if at_s - link.acknowledged_at_s <= CURRENT_S:
+        return min(link.late_s + 2 * link.late_deviation_s, left_s / 2)
+    return 0.0
 
 
 def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:

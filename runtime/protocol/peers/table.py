@@ -56,12 +56,16 @@ class Peer:
     @property
     def label(self) -> str:
         """The name of its route: the name that it has told, or its address if that would be ambiguous."""
-        return self.offer.name if self.offer is not None and not self.has_namesake else self.name.decode()
+        if self.offer is not None and not self.has_namesake:
+            return self.offer.name
+        return self.name.decode()
 
     @property
     def successor(self) -> bytes:
         """Address of the edge to which its service has moved; empty for none."""
-        return (self.offer.moved_to or "").encode() if self.offer is not None else b""
+        if self.offer is None:
+            return b""
+        return (self.offer.moved_to or "").encode()
 
     def send(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> Send:
         """Give it the rest of a request, from `stage` on."""
@@ -89,7 +93,9 @@ class Peer:
     def answered(self, answer: Result | Failure) -> Task | None:
         """The request to which an answer belongs; None if that has ended."""
         request_id = local_id(answer.client, answer.request_id)
-        return self.release(request_id) if answer.attempt == self.abandoned.get(request_id, 0) else None
+        if answer.attempt == self.abandoned.get(request_id, 0):
+            return self.release(request_id)
+        return None
 
     def abandon(self, request_id: int) -> None:
         """Stop waiting for an answer that may still come."""
@@ -129,7 +135,9 @@ class Peers:
     @property
     def routes(self) -> list[Peer]:
         """The peers that may get the stages of the next tier, the node above first."""
-        return [self.above, *self.further] if self.above is not None else []
+        if self.above is None:
+            return []
+        return [self.above, *self.further]
 
     def of(self, task: Task) -> Peer | None:
         """The peer that gets a task's stages of the next tier; None if there is none. If its route is given up, it is the node above."""
@@ -141,7 +149,9 @@ class Peers:
     def up_for(self, task: Task) -> Connection | None:
         """Its connection."""
         peer = self.of(task)
-        return peer.connection if peer is not None else None
+        if peer is None:
+            return None
+        return peer.connection
 
     def use(self, peer: Peer) -> None:
         """Make this peer the node above."""

@@ -197,11 +197,15 @@ class Scheduler:
     def expected_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds until a job offered now would start; 0 for an unknown tenant, whose job will be refused."""
         lane = self._identity.tenancy.lane(tenant)
-        return self._queue.expected_wait_s(lane, at_s) if lane in self._identity.tenancy.names else 0.0
+        if lane in self._identity.tenancy.names:
+            return self._queue.expected_wait_s(lane, at_s)
+        return 0.0
 
     def backlogs(self) -> tuple[TenantBacklog, ...]:
         """The waiting jobs by tenant; empty on nodes with a single tenant."""
-        return self._queue.backlogs() if len(self._identity.tenancy.tenants) > 1 else ()
+        if len(self._identity.tenancy.tenants) > 1:
+            return self._queue.backlogs()
+        return ()
 
     # ------------------------------------------------------------ details
 

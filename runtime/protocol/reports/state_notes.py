@@ -47,7 +47,9 @@ class StateNotes:
             details: dict[str, str | float] = {"refused": num_refused - self._num_refused}
             self._num_refused = num_refused
             self._refused_at_s = at_s
-            return [] if was_overloaded else [Note(text="overload: requests are refused", details=details, level="warning")]
+            if was_overloaded:
+                return []
+            return [Note(text="overload: requests are refused", details=details, level="warning")]
         if self._refused_at_s is not None and at_s - self._refused_at_s > CALM_S:
             self._refused_at_s = None
             return [Note(text="the overload is over")]

@@ -98,7 +98,9 @@ class RequestCache:
 
     def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
         """The answers that were stored after the one with this number, for another node."""
-        return self._cache.since(number, at_s) if self._cache is not None else iter(())
+        if self._cache is None:
+            return iter(())
+        return self._cache.since(number, at_s)
 
     def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
@@ -132,7 +134,9 @@ def _answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.
         tensors = unpack(logits).tensors
     except MalformedMessage:
         return []
-    return tensors if _fits(manifest, question, tensors) else []
+    if _fits(manifest, question, tensors):
+        return tensors
+    return []
 
 
 def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:
@@ -146,4 +150,6 @@ def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> 
 
 
 def _may_answer(question: Question, exit: int) -> bool:
-    return 0 <= exit <= question.exit if question.early_exit else exit == question.exit
+    if question.early_exit:
+        return 0 <= exit <= question.exit
+    return exit == question.exit

@@ -90,4 +90,6 @@ class Streams:
 
 
 def _kept_bytes(stream: StreamFilter[ExitAnswer]) -> int:
-    return num_bytes(stream.answer.outputs.frames) if stream.answer is not None else 0
+    if stream.answer is None:
+        return 0
+    return num_bytes(stream.answer.outputs.frames)

@@ -49,7 +49,10 @@ def private_mean(
     if not 0.0 < num_expected < math.inf:
         raise InvalidInput(f"num_expected must be finite and > 0, got {num_expected}")
     vectors = stack(ordered(updates))
-    parts = [part for part in np.split(vectors, [num_trained], axis=1) if part.size] if num_trained is not None else [vectors]
+    if num_trained is None:
+        parts = [vectors]
+    else:
+        parts = [part for part in np.split(vectors, [num_trained], axis=1) if part.size]
     bound = config.max_norm / math.sqrt(len(parts))
     total = np.concatenate([clip_norms(part, bound).sum(axis=0) for part in parts])
     noise = rng.normal(0.0, config.noise_multiplier * config.max_norm, size=total.shape)

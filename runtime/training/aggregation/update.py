@@ -59,7 +59,9 @@ def find_defect(delta: np.ndarray, num_parameters: int, dtype: np.dtype[Any] = F
         return "wrong_shape"
     if delta.dtype != dtype:
         return "wrong_dtype"
-    return None if np.isfinite(delta).all() else "not_finite"
+    if np.isfinite(delta).all():
+        return None
+    return "not_finite"
 
 
 def _is_measured(value: float) -> bool:
@@ -79,10 +81,14 @@ def read_vectors(payload: Payload) -> list[Vector]:
         tensors = unpack(payload).tensors
     except MalformedMessage:
         return []
-    return tensors if all(find_defect(tensor, tensor.size) is None for tensor in tensors) else []
+    if all(find_defect(tensor, tensor.size) is None for tensor in tensors):
+        return tensors
+    return []
 
 
 def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
     """The only tensor of a message if it is a finite float32 [num_parameters], otherwise None."""
     vectors = read_vectors(payload)
-    return vectors[0] if len(vectors) == 1 and find_defect(vectors[0], num_parameters) is None else None
+    if len(vectors) == 1 and find_defect(vectors[0], num_parameters) is None:
+        return vectors[0]
+    return None

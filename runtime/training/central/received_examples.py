@@ -111,4 +111,6 @@ class ReceivedExamples:
 def _folder_name(client: str) -> str:
     """The client's name as a folder name, without slashes or a leading dot, so that it cannot point outside the job's folder."""
     name = quote(client, safe="")
-    return f"%2E{name[1:]}" if name.startswith(".") else name
+    if name.startswith("."):
+        return f"%2E{name[1:]}"
+    return name

@@ -96,7 +96,9 @@ class CentralServer(RoleBase):
         """Deadline for uploads."""
         if self._progress.phase != "joining":
             return math.inf
-        return self._progress.join_by_s if len(self._complete()) < len(self._expected) else 0.0
+        if len(self._complete()) < len(self._expected):
+            return self._progress.join_by_s
+        return 0.0
 
     @property
     def weights(self) -> np.ndarray:

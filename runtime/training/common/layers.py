@@ -25,7 +25,10 @@ def layer_names(network: nn.Module) -> tuple[str, ...]:
         prefix += f"{name}."
     names = []
     for name, module in inner:
-        members = [f"{name}.{member}" for member, _ in _with_parameters(module)] if isinstance(module, nn.ModuleList) else [name]
+        if isinstance(module, nn.ModuleList):
+            members = [f"{name}.{member}" for member, _ in _with_parameters(module)]
+        else:
+            members = [name]
         names += [f"{prefix}{member}" for member in members]
     return tuple(names)
 

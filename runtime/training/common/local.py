@@ -148,7 +148,10 @@ class LocalTrainer:
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
         self._optimiser.forget_round()  # the last one may have been cancelled
-        anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)] if self._spec.proximal else []
+        if self._spec.proximal:
+            anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)]
+        else:
+            anchors = []
         losses = []
         statistics = None
         for index in range(num_steps):

@@ -98,7 +98,9 @@ def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
     def convert(_module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         (batch,) = inputs
         values = preprocess(batch) if batch.dtype == torch.uint8 else batch
-        return ((), {keyword: values}) if keyword else ((values,), {})
+        if keyword:
+            return ((), {keyword: values})
+        return ((values,), {})
 
     network.register_forward_pre_hook(convert, with_kwargs=True)
     return network
@@ -115,7 +117,9 @@ def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
         values = pixels.flip(1) if pictures.colours == "bgr" else pixels
         if facts.scales_pixels:
             values = values * gain.to(pixels.device) + offset.to(pixels.device)
-        return values.permute(0, 2, 3, 1).contiguous() if facts.is_channels_last else values
+        if facts.is_channels_last:
+            return values.permute(0, 2, 3, 1).contiguous()
+        return values
 
     return preprocess
 
@@ -126,7 +130,9 @@ def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
     def convert(_module: nn.Module, _inputs: object, answer: Any) -> list[torch.Tensor]:
         tensors = list(name_tensors(answer).values())
         exits = [tensors[place] for place in facts.outputs]
-        return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits] if facts.has_softmax else exits
+        if facts.has_softmax:
+            return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits]
+        return exits
 
     network.register_forward_hook(convert)
     return network

@@ -90,7 +90,9 @@ class Parts:
         parts = (self._part(send, transfer, number, *place) for number, place in enumerate(_places(send.payload.specs)))
         waiting = self._outgoing.setdefault(link, deque())
         waiting.append(_Outgoing(transfer, deque([*parts, replace(send, payload=NO_PAYLOAD, num_bytes=0)]), at_s))
-        return self._release(link, at_s) if len(waiting) == 1 else []
+        if len(waiting) == 1:
+            return self._release(link, at_s)
+        return []
 
     def on_part(self, event: Received, message: TensorPart | PartTaken) -> list[Send]:
         """Store a part, or send the next one. Parts that are not the expected ones are dropped."""

@@ -53,7 +53,9 @@ class Ports:
 
     def up_control(self, message: Message) -> list[Instruction]:
         """Send a small message to the node above; empty if it is not reachable."""
-        return [self._peers.up.control(message)] if self._peers.up is not None and self._peers.up.is_reachable else []
+        if self._peers.up is not None and self._peers.up.is_reachable:
+            return [self._peers.up.control(message)]
+        return []
 
     def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
         """Send a payload to a node below."""
@@ -74,11 +76,15 @@ class Ports:
         """Tell the sender of a payload that it has arrived."""
         assert isinstance(event.message, WithPayload)
         ack = Ack(request_id=event.message.request_id)
-        return [self.down_control(event.peer, ack)] if event.source == "down" else self.up_control(ack)
+        if event.source == "down":
+            return [self.down_control(event.peer, ack)]
+        return self.up_control(ack)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Bytes of a payload to the node above that are not yet acknowledged."""
-        return self._peers.up.unacknowledged_bytes(transfer_id) if self._peers.up is not None else 0
+        if self._peers.up is None:
+            return 0
+        return self._peers.up.unacknowledged_bytes(transfer_id)
 
     def joules(self, compute_s: float, sent_bytes: int, sending_s: float) -> float:
         """Modelled energy of computing above idle and of sending; 0 on nodes without a battery."""

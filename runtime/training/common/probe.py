@@ -30,7 +30,9 @@ def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
             if tensor.is_floating_point():
                 tensor.copy_(torch.from_numpy(_as_weights(name, np.resize(noise, tensor.shape))))
         logits = network.eval()(torch.from_numpy(_as_input(np.resize(noise, example.shape), example.dtype)))[-1][0, :NUM_LOGITS]
-    return tuple(logits.tolist()) if logits.isfinite().all() else ()
+    if logits.isfinite().all():
+        return tuple(logits.tolist())
+    return ()
 
 
 def is_same_answer(found: Sequence[float], expected: Sequence[float]) -> bool:

@@ -73,7 +73,9 @@ class ServerProgress:
 
     def decided_tau(self, otherwise: int) -> int:
         """The requested tau if there is one and the job's rule is `decided`."""
-        return otherwise if self._requested_tau is None or self._job.tau.rule != "decided" else self._requested_tau
+        if self._requested_tau is None or self._job.tau.rule != "decided":
+            return otherwise
+        return self._requested_tau
 
     # ------------------------------------------------------------ from phase to phase
 

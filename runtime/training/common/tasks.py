@@ -66,7 +66,9 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     @property
     def folder(self) -> Path | None:
         """Folder of the job's state on this node; None if the job saves none."""
-        return Path(self.job.folder) / self.node if self.job.folder else None
+        if self.job.folder:
+            return Path(self.job.folder) / self.node
+        return None
 
     def start_weights(self) -> tuple[np.ndarray, np.ndarray]:
         """The weights float32 [P] and the frozen values float32 [F] of the job's model. Raises InvalidTensor if they do not fit it."""

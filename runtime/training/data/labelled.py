@@ -65,7 +65,9 @@ def describe_left_out(spec: DataSpec, facts: ModelFacts) -> list[str]:
 
 
 def _choose_finder(facts: ModelFacts) -> Finder:
-    return find_sounds if facts.sampling_rate_hz else find_pictures
+    if facts.sampling_rate_hz:
+        return find_sounds
+    return find_pictures
 
 
 def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:

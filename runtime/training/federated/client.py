@@ -150,7 +150,9 @@ class FederatedClient(RoleBase):
     @property
     def _round_ends_at_s(self) -> float:
         """The round's deadline. Later updates would be refused."""
-        return self._arrived_at_s + self._round.reply_within_s if self._round is not None else math.inf
+        if self._round is None:
+            return math.inf
+        return self._arrived_at_s + self._round.reply_within_s
 
     def _contribute(self, done: LocalDone, at_s: float) -> list[Instruction]:
         self._num_rounds += 1

@@ -75,7 +75,9 @@ class EdgeAggregator(RoleBase):
         if isinstance(result, Decoded):
             self._rounds.on_decoded(result)
             return self._advance(at_s)
-        return self._on_aggregated(result, at_s) if isinstance(result, Aggregated) else []
+        if isinstance(result, Aggregated):
+            return self._on_aggregated(result, at_s)
+        return []
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Check the round's deadline, and join the cloud's job once enough devices have joined."""
@@ -109,7 +111,10 @@ class EdgeAggregator(RoleBase):
         if message.round == (self._outer.round if self._outer is not None else self._last_round):
             return out  # a repeated message of the current or last round
         vectors = read_vectors(event.payload)
-        weights = vectors[0] if vectors and find_defect(vectors[0], self._num_parameters) is None else None
+        if vectors and find_defect(vectors[0], self._num_parameters) is None:
+            weights = vectors[0]
+        else:
+            weights = None
         self._rounds.base = BaseModel.of(vectors[1]) if len(vectors) > 1 else self._rounds.base
         if (reason := self._reason_against(weights)) or weights is None:
             self._outer = None
@@ -128,7 +133,9 @@ class EdgeAggregator(RoleBase):
             return "the received weights do not fit this network"
         if self._needs_base and self._rounds.base is None:
             return "the edge has not received the pretrained network yet; the next round includes it"
-        return "" if self._rounds.joined else "no device has joined"
+        if self._rounds.joined:
+            return ""
+        return "no device has joined"
 
     def _open(self, at_s: float) -> list[Instruction]:
         assert self._outer is not None
@@ -179,7 +186,9 @@ class EdgeAggregator(RoleBase):
         self._count(collected)
         self._weights = result.weights
         self._inner += 1
-        return self._contribute(result, at_s) if result.header is not None else self._open(at_s)
+        if result.header is None:
+            return self._open(at_s)
+        return self._contribute(result, at_s)
 
     def _count(self, collected: Collected) -> None:
         """Add a round's measurements to those reported to the cloud."""

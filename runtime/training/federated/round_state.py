@@ -86,7 +86,9 @@ class RoundState:
         if header.client not in config.clients:
             return "unknown_client"
         if header.round != config.round:
-            return "stale_round" if header.round < config.round else "future_round"
+            if header.round < config.round:
+                return "stale_round"
+            return "future_round"
         if header.client in self._accepted:
             return "duplicate"
         if now_s >= config.deadline_at_s or not self.is_waiting_for(header.client):
@@ -137,7 +139,9 @@ class RoundState:
     def _reason_against_content(self, update: Update) -> Refusal | None:
         if not has_sound_metrics(update.header.metrics):
             return "bad_metrics"
-        return None if self.config.masked else find_defect(update.delta, self.config.num_parameters)
+        if self.config.masked:
+            return None
+        return find_defect(update.delta, self.config.num_parameters)
 
     def _close_when_enough(self) -> None:
         if len(self._answered) == len(self.config.clients) or len(self._accepted) == self.config.enough:

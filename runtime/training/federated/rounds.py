@@ -194,7 +194,10 @@ class Rounds:
         stragglers = self._job.stragglers
         # every node has the job's seed, but differential privacy assumes that the sample is secret
         rng = np.random.default_rng([self._job.seed, message.num_rounds, attempt] if self._job.privacy is None else None)
-        num_wanted = len(self._members) if message.scoring in WITHOUT_STEPS else self._num_drawn(len(self._expected))
+        if message.scoring in WITHOUT_STEPS:
+            num_wanted = len(self._members)
+        else:
+            num_wanted = self._num_drawn(len(self._expected))
         drawn = sample_uniformly(self.joined, min(num_wanted, len(self._members)), rng)
         config = RoundConfig(
             round=message.round,
@@ -288,7 +291,9 @@ class Rounds:
         """Deadline of the current round. Infinite if there is none, or while updates that arrived in time are being decoded."""
         current = self._open
         is_due = current is not None and current.state.phase == "open" and not current.decoding
-        return current.state.config.deadline_at_s if current is not None and is_due else math.inf
+        if current is not None and is_due:
+            return current.state.config.deadline_at_s
+        return math.inf
 
     def take(self, at_s: float) -> Collected:
         """The result of the closed round. Call it once."""
@@ -354,7 +359,9 @@ class Rounds:
     @property
     def base_digest(self) -> str:
         """Digest of `base`; empty without one."""
-        return self.base.digest if self.base is not None else ""
+        if self.base is None:
+            return ""
+        return self.base.digest
 
     def _payload(self, current: _OpenRound, member: Member) -> Payload:
         if self.base is None or member.base_digest == self.base.digest:

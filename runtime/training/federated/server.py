@@ -127,7 +127,9 @@ class FederatedServer(RoleBase):
         """The next deadline."""
         if self._progress.phase == "joining":
             return self._progress.join_by_s
-        return self._rounds.deadline_at_s if self._progress.phase == "training" else math.inf
+        if self._progress.phase == "training":
+            return self._rounds.deadline_at_s
+        return math.inf
 
     @property
     def weights(self) -> np.ndarray:
@@ -157,8 +159,12 @@ class FederatedServer(RoleBase):
         if rounds.only_scores:
             return []
         if rounds.phase == "closed":
-            return self._aggregate(at_s) if self._unsaved is None else []
-        return self._again(at_s, rounds.failure) if rounds.phase == "failed" else []
+            if self._unsaved is None:
+                return self._aggregate(at_s)
+            return []
+        if rounds.phase == "failed":
+            return self._again(at_s, rounds.failure)
+        return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
         """Complete the record of the current weights. If they are the last, the clients first compare them with the first ones."""
@@ -197,7 +203,9 @@ class FederatedServer(RoleBase):
             return "no"
         if self._is_comparing:
             return "compare"
-        return "only" if self._waits or self._progress.is_over else "first"
+        if self._waits or self._progress.is_over:
+            return "only"
+        return "first"
 
     def _on_score(self, score: Score) -> None:
         """Behind edges that aggregate, the server knows only the number of its devices."""
@@ -223,7 +231,9 @@ class FederatedServer(RoleBase):
         return next((loss for loss in (*evaluated, self._initial_loss) if loss is not None and math.isfinite(loss)), None)
 
     def _again(self, at_s: float, reason: str) -> list[Instruction]:
-        return self._open(at_s) if self._progress.try_again(reason) else []
+        if self._progress.try_again(reason):
+            return self._open(at_s)
+        return []
 
     def _aggregate(self, at_s: float) -> list[Instruction]:
         self._collected = collected = self._rounds.take(at_s)
@@ -265,20 +275,27 @@ class FederatedServer(RoleBase):
         if self._job.data.is_own:
             return self._open(at_s)
         evaluate = Evaluate(job=self._job.name, weights=self._weights)
-        return [evaluate] if self._waits else [*self._next(at_s), evaluate]
+        if self._waits:
+            return [evaluate]
+        return [*self._next(at_s), evaluate]
 
     def _on_evaluated(self, result: Evaluated, at_s: float) -> list[Instruction]:
         save = self._unsaved
         self._unsaved = None
         if save is None:
             return []
-        comparison = VersionOutcomes(self._by_class.tolist(), self._by_client) if self._is_comparing else None
+        if self._is_comparing:
+            comparison = VersionOutcomes(self._by_class.tolist(), self._by_client)
+        else:
+            comparison = None
         self._progress.evaluated(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
         out = self._next(at_s) if self._waits else []
         return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._advance(at_s)]
 
     def _next(self, at_s: float) -> list[Instruction]:
-        return [] if self._progress.is_over else self._open(at_s)
+        if self._progress.is_over:
+            return []
+        return self._open(at_s)
 
     def _record(self, collected: Collected, result: Aggregated, at_s: float) -> RoundRecord:
         sums = collected.sums

@@ -80,7 +80,9 @@ class ClientTrainer:
 
     def time_step(self) -> float | None:
         """Duration of a local step, measured without changing the weights; None while the base is missing."""
-        return None if self._base.lacks_base else self._local.time_step()
+        if self._base.lacks_base:
+            return None
+        return self._local.time_step()
 
     def local_steps(self, task: LocalSteps) -> LocalDone:
         """Train, encode the update, and save the state. Raises the errors of `LocalTrainer.run` and compressors, and OSError."""
@@ -151,7 +153,9 @@ class ClientTrainer:
         accuracy, loss = score_logits(logits, self._held_back.labels)
         if own is not None:
             flat.from_vector(self._network, own)
-        return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss) if math.isfinite(loss) else None
+        if math.isfinite(loss):
+            return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss)
+        return None
 
     def _compare(self, first_weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> np.ndarray:
         """The Outcomes of each class, int64 [C, 4]. Raises InvalidInput if this client has not measured the job's last weights."""

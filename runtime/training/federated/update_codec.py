@@ -127,4 +127,6 @@ class UpdateCodec:
 
 def codec_seed(prepare: Prepare) -> int:
     """Seed of a node's random compressor, different for each sender: from the number of a client, or the name of an edge."""
-    return prepare.client + 1 if prepare.client >= 0 else MAX_CLIENTS + zlib.crc32(prepare.node.encode())
+    if prepare.client >= 0:
+        return prepare.client + 1
+    return MAX_CLIENTS + zlib.crc32(prepare.node.encode())

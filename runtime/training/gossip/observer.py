@@ -85,7 +85,9 @@ class GossipObserver(RoleBase):
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Check the deadlines of joining and of the current round."""
-        return self._begin(at_s) if self._progress.phase == "joining" else self._assess(at_s)
+        if self._progress.phase == "joining":
+            return self._begin(at_s)
+        return self._assess(at_s)
 
     @property
     def next_tick_at_s(self) -> float:
@@ -94,7 +96,9 @@ class GossipObserver(RoleBase):
             return self._progress.join_by_s
         received = self._rounds.get(self._next_round)
         waits = self._progress.phase == "training" and received is not None and received.states and self._assessing is None
-        return received.first_at_s + self._job.round_deadline_s if waits and received is not None else math.inf
+        if waits and received is not None:
+            return received.first_at_s + self._job.round_deadline_s
+        return math.inf
 
     @property
     def weights(self) -> np.ndarray | None:

@@ -74,7 +74,9 @@ class GossipPeer(RoleBase):
         due = self._round % self._job.evaluate_every == 0 or self._round == self._job.rounds
         if due:
             out += self._report_state(result, at_s)
-        return [*out, *self._next()] if self._round < self._job.rounds else out
+        if self._round < self._job.rounds:
+            return [*out, *self._next()]
+        return out
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Send a Join until the initial weights arrive."""
@@ -133,7 +135,10 @@ class GossipPeer(RoleBase):
         if len(self._peers) < 2 or not can_send(self._state):
             return []
         count = len(self._peers)
-        target = ring_peer(self._index, count) if self._job.peers == "ring" else random_peer(self._index, count, self._rng)
+        if self._job.peers == "ring":
+            target = ring_peer(self._index, count)
+        else:
+            target = random_peer(self._index, count, self._rng)
         kept, half = send_half(self._state)
         message = Gossip(request_id=0, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight)
         sent = self._ports.up(message, pack_weights([half.vector]), at_s)

@@ -57,7 +57,10 @@ class ObserverTrainer:
 
     def assess(self, task: Assess) -> Assessed:
         """Consensus distance of the trained parameters, and accuracy and loss of the peers' mean; in a `local` job, their means."""
-        vectors = [state.vector for state in task.states] if self._is_local else [weighted_consensus(task.states).astype(np.float32)]
+        if self._is_local:
+            vectors = [state.vector for state in task.states]
+        else:
+            vectors = [weighted_consensus(task.states).astype(np.float32)]
         accuracy, loss = np.mean([self._evaluate(vector) for vector in vectors], axis=0).tolist()
         num_trained = flat.num_trainable(self._network)
         trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]

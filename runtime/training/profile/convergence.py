@@ -123,7 +123,10 @@ class ModelledRuns:
         self._useful_steps[runs], self._excess[runs] = state
         self.loss[runs] = model.loss(*state)
         odds = model.drift_odds.at(taus, before)
-        estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True) if compare else ()
+        if compare:
+            estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True)
+        else:
+            estimates = ()
         return RoundResults(
             odds / (1 + odds), [LossSurface(lipschitz=rho, smoothness=beta, divergence=delta) for rho, beta, delta in estimates]
         )

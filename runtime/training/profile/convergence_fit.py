@@ -106,7 +106,9 @@ def _power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord]
 
 
 def _drift_odds(record: RoundRecord) -> float | None:
-    return record.drift / (1 - record.drift) if record.drift is not None and record.drift < 1 else None
+    if record.drift is not None and record.drift < 1:
+        return record.drift / (1 - record.drift)
+    return None
 
 
 def _estimate(index: int) -> Callable[[RoundRecord], float | None]:

@@ -32,13 +32,18 @@ class SecureClientRole(FederatedClient):
         message = event.message
         if not isinstance(message, KeyBook | SealedShares | Survivors):
             return super().on_message(event)
-        number = self._last_round if isinstance(message, Survivors) else self._round.round if self._round is not None else -1
+        if isinstance(message, Survivors):
+            number = self._last_round
+        else:
+            number = self._round.round if self._round is not None else -1
         if event.source != "up" or message.client != self._name or message.round != number or type(message) in self._done:
             return []
         self._done.add(type(message))
         if not isinstance(message, SealedShares):
             return [AnswerMasking(job=self._job.name, round=number, message=message)]
-        return [msgspec.structs.replace(self._steps, sealed=message.sealed)] if self._steps is not None else []
+        if self._steps is None:
+            return []
+        return [msgspec.structs.replace(self._steps, sealed=message.sealed)]
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the trainer's masking message. If it has an error, the client leaves the round."""
@@ -46,8 +51,12 @@ class SecureClientRole(FederatedClient):
             return super().on_done(result, at_s)
         is_current = self._round is not None and self._round.round == result.round
         if result.message is not None:
-            return self._ports.up_control(result.message) if is_current or isinstance(result.message, Revealed) else []
-        return self._leave(result.round, result.error, at_s) if is_current else []
+            if is_current or isinstance(result.message, Revealed):
+                return self._ports.up_control(result.message)
+            return []
+        if is_current:
+            return self._leave(result.round, result.error, at_s)
+        return []
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
         assert self._round is not None

@@ -165,12 +165,16 @@ class MaskExchange:
         """Clients whose answer is missing in this step."""
         if self.phase == "keys":
             return set(self._numbers) - set(self._keys) - self.gone
-        return set(self._keys) - set(self._shares) - self.gone if self.phase == "shares" else set()
+        if self.phase == "shares":
+            return set(self._keys) - set(self._shares) - self.gone
+        return set()
 
     def _advance(self, at_s: float) -> list[Instruction]:
         if self.phase not in {"keys", "shares"} or self._awaited():
             return []
-        return self._after_keys(at_s) if self.phase == "keys" else self._after_shares(at_s)
+        if self.phase == "keys":
+            return self._after_keys(at_s)
+        return self._after_shares(at_s)
 
     def _after_keys(self, at_s: float) -> list[Instruction]:
         self._keys = {name: self._keys[name] for name in self._numbers if name in self._keys and name not in self.gone}

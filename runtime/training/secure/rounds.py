@@ -23,13 +23,17 @@ class SecureRounds(Rounds):
     @property
     def phase(self) -> RoundsPhase:
         """As in every round. Also `failed` if the masking protocol failed."""
-        return "failed" if self.exchange is not None and self.exchange.phase == "lost" else super().phase
+        if self.exchange is not None and self.exchange.phase == "lost":
+            return "failed"
+        return super().phase
 
     @property
     def failure(self) -> str:
         """Reason for the failed round."""
         loss = self.exchange.loss if self.exchange is not None else None
-        return f"secure aggregation failed: {loss}" if loss is not None else super().failure
+        if loss is None:
+            return super().failure
+        return f"secure aggregation failed: {loss}"
 
     @property
     def deadline_at_s(self) -> float:
@@ -54,7 +58,9 @@ class SecureRounds(Rounds):
         """A client will not send an update or shares."""
         out = super().on_declined(declined, at_s)
         current = self.exchange is not None and self._open is not None and declined.round == self._open.state.config.round
-        return [*out, *self.exchange.give_up_on(declined.client, at_s)] if current and self.exchange is not None else out
+        if current and self.exchange is not None:
+            return [*out, *self.exchange.give_up_on(declined.client, at_s)]
+        return out
 
     # ------------------------------------------------------------ differences from other rounds
 
@@ -71,7 +77,9 @@ class SecureRounds(Rounds):
         )  # fmt: skip
 
     def _masking(self, client: str) -> Masking | None:
-        return self.exchange.place(client) if self.exchange is not None else None
+        if self.exchange is None:
+            return None
+        return self.exchange.place(client)
 
     def _quorum(self, num_drawn: int) -> int:
         return max(super()._quorum(num_drawn), num_drawn // 2 + 1, MIN_HIDDEN)

@@ -27,7 +27,9 @@ class SecureServer(FederatedServer):
     def on_message(self, event: Received) -> list[Instruction]:
         """Masking messages, and those of every server."""
         if isinstance(event.message, MaskKeys | KeyShares | Revealed):
-            return [*self._masked.on_masking(event), *self._advance(event.at_s)] if event.source == "down" else []
+            if event.source == "down":
+                return [*self._masked.on_masking(event), *self._advance(event.at_s)]
+            return []
         return super().on_message(event)
 
     @property
@@ -48,7 +50,9 @@ class SecureServer(FederatedServer):
             return [exchange.unmask(waiting)]
         if exchange.phase == "lost":
             self._waiting = self._collected = None
-            return self._on_scored(at_s) if self._is_comparing else self._again(at_s, self._masked.failure)
+            if self._is_comparing:
+                return self._on_scored(at_s)
+            return self._again(at_s, self._masked.failure)
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:

@@ -118,7 +118,9 @@ class SplitClient(RoleBase):
     @property
     def next_tick_at_s(self) -> float:
         """Time of the next repetition or Join."""
-        return self._current.resend_at_s if self._current is not None else self._join_at_s
+        if self._current is None:
+            return self._join_at_s
+        return self._current.resend_at_s
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The phase and the number of rounds, without records."""

@@ -309,7 +309,9 @@ class SplitServerRole(RoleBase):
         return session.alive_at_s + self._job.step_deadline_s * (2 + self._job.step_retries)  # longer than the client retries
 
     def _resend_at_s(self, session: SplitSession) -> float:
-        return session.sent_at_s + self._job.step_deadline_s if session.waits_for_first_leg else math.inf
+        if session.waits_for_first_leg:
+            return session.sent_at_s + self._job.step_deadline_s
+        return math.inf
 
     def _fail(self, name: str, reason: str) -> list[Instruction]:
         number = self._sessions.pop(name).round.round

@@ -193,7 +193,9 @@ class _ServedClient:
 
 
 def _path(folder: Path | None, client: str) -> Path | None:
-    return folder / f"{quote(client, safe='')}.half.safetensors" if folder is not None else None
+    if folder is None:
+        return None
+    return folder / f"{quote(client, safe='')}.half.safetensors"
 
 
 def _only(tensors: Tensors) -> np.ndarray:

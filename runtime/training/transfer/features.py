@@ -23,7 +23,9 @@ def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Li
         return None
     answer, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
-        return head if len(answer) == len(inputs) == 1 and torch.equal(head(inputs[0]), answer[0]) else None
+        if len(answer) == len(inputs) == 1 and torch.equal(head(inputs[0]), answer[0]):
+            return head
+        return None
 
 
 class Features:

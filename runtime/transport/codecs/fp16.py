@@ -33,7 +33,9 @@ class Half:
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Exact."""
-        return 2 * num_elements(spec) if spec.dtype == "float32" else raw_bytes(spec)
+        if spec.dtype == "float32":
+            return 2 * num_elements(spec)
+        return raw_bytes(spec)
 
 
 def to_half(tensor: np.ndarray) -> np.ndarray:

@@ -55,7 +55,9 @@ class AffineInt8:
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Exact."""
-        return num_elements(spec) if dtype_of(spec) in LOSSY_DTYPES else raw_bytes(spec)
+        if dtype_of(spec) in LOSSY_DTYPES:
+            return num_elements(spec)
+        return raw_bytes(spec)
 
 
 def fit(flat: np.ndarray) -> Affine:

@@ -44,7 +44,9 @@ def raw_bytes(spec: TensorSpec) -> int:
 
 def write_raw(tensor: np.ndarray) -> Frame:
     """The memory of an array in C order as a frame, without a copy."""
-    return tensor.reshape(-1).view(np.uint8).data if tensor.size else b""
+    if tensor.size:
+        return tensor.reshape(-1).view(np.uint8).data
+    return b""
 
 
 def read_raw(frame: Frame, spec: TensorSpec) -> np.ndarray:

@@ -72,4 +72,6 @@ def _low_bits(num_kept: int, num_elements: int) -> int:
 
 
 def _bound_bits(num_kept: int, num_elements: int, width: int) -> int:
-    return num_kept * (width + 1) + ((num_elements - num_kept) >> width) if num_kept else 0
+    if num_kept:
+        return num_kept * (width + 1) + ((num_elements - num_kept) >> width)
+    return 0
