@@ -55,6 +55,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
     listen = machine.listen
     if not is_device and not port_of(listen):
         raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
+    data = options.data or {}
     config = NodeConfig(
         name=membership.name,
         tier=membership.tier,
@@ -69,7 +70,8 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         allowed_policies=options.allowed_policies or (),
         training=TrainingAccess(
             networks=options.networks or (),
-            data=options.data or {},
+            data=data,
+            own_data=tuple(name for name, path in data.items() if name != path),  # `drlctl up` names an experiment's data by their path
             state_dir=str(folder / "jobs"),
             train_on=options.train_on or "",
             private=scenario.fit.data.private,

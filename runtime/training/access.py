@@ -34,6 +34,8 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Name -> path of a data set.
 
     `dataset:package.module:factory` is a callable that returns a torch Dataset."""
+    own_data: tuple[str, ...] = ()
+    """The names in `data` that serve only jobs on the clients' own data, which send neither examples nor activations."""
     state_dir: FilePath = ""
     """Folder below which jobs save their state. If empty, jobs that save state are refused;
     those on the clients' own data run without saving it."""
@@ -90,11 +92,10 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
         if spec.source in BUILT_IN:
             return spec
+        if spec.source in self.own_data:
+            raise NotAllowed(f"the examples of {spec.source!r} stay on this node: train on them with `drlctl fit --model NAME`")
         if spec.source not in self.data:
-            raise NotAllowed(
-                f"this node has no data set named {spec.source!r}: its operator adds one with `drlctl join --data NAME=PATH`"
-                f"; `drlctl up` adds the one in its scenario's [fit]"
-            )
+            raise NotAllowed(f"this node has no data set named {spec.source!r}: `drlctl up` adds the one in its scenario's [fit]")
         return msgspec.structs.replace(spec, source=self.data[spec.source])
 
     def _resolve_state(self, name: str) -> str:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from drlctl.operate.joined_node import node_config
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
@@ -15,6 +16,7 @@ from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.training.common.invitations import read_invitation
 from drlctl.runtime.training.role_assignment import AssignedRole
 from drlctl.runtime.training.session import FitSession
+from drlctl.site.machine import NodeOptions
 from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 from tests.runtime.training.test_invitations import JOB, hand, invitation, participant
 from tests.runtime.training.world import flat_world, job, optimum
@@ -57,6 +59,13 @@ def test_a_trainer_cannot_copy_private_data(tmp_path: Path) -> None:
     node_config(tmp_path, make_machine("device")).training.resolve(copying)
     with pytest.raises(NotAllowed, match="private"):
         node_config(tmp_path, make_machine("device"), "fit.data.private = true").training.resolve(copying)
+
+
+@pytest.mark.parametrize("architecture", ["centralised", "split"])
+def test_no_job_copies_the_examples_of_a_joined_device(tmp_path: Path, architecture: str) -> None:
+    machine = replace(make_machine("device"), options=NodeOptions(data={"stock": str(tmp_path)}))
+    with pytest.raises(NotAllowed, match="stay on this node"):
+        node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, data=DataSpec(source="stock")))
 
 
 def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:
