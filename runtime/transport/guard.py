@@ -20,6 +20,7 @@ The guard closes it after a time that fits its round trip. The peer then tries a
 from __future__ import annotations
 
 import logging
+import math
 import mmap
 import os
 import sys
@@ -102,8 +103,8 @@ class ConnectionGuard:
         self._trusts_all = False
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
-        self.num_displaced = 0
-        """Connections that were closed because there were too many."""
+        self.displaced_at_s = -math.inf
+        """The last time at which a connection was closed because there were too many."""
 
     @property
     def num_connections(self) -> int:
@@ -119,7 +120,7 @@ class ConnectionGuard:
             silent = min(self._connections, key=self._silence)
             log.warning("closed a silent connection, because more than %d are open", self._max_connections)
             self._close(silent)
-            self.num_displaced += 1
+            self.displaced_at_s = time.monotonic()
 
     def closed(self, fd: int) -> None:
         """A connection has ended."""

@@ -263,7 +263,6 @@ class Router:
             undo.pop_all()
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
         self._guard = ConnectionGuard(port_of(bound), keyring, stranger_bytes)
-        self._num_displaced = 0
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
         self.address = with_key(bound, keyring.own.public) if keyring is not None else bound
@@ -324,11 +323,10 @@ class Router:
         """Number of connected peers."""
         return self._guard.num_connections
 
-    def take_num_displaced(self) -> int:
-        """Number of connections that were closed for lack of files since the last call."""
-        number = self._guard.num_displaced - self._num_displaced
-        self._num_displaced += number
-        return number
+    @property
+    def displaced_at_s(self) -> float:
+        """The time by `time.monotonic` at which it last closed a connection for lack of files."""
+        return self._guard.displaced_at_s
 
     def close(self) -> None:
         """Close the socket. Safe to call twice."""

@@ -54,7 +54,7 @@ class VirtualSite:
         """The hash of each release, the oldest first -> the machine that it kills."""
         self.ids = itertools.count()
         self.daemon: Daemon | None = None
-        self.router: Any = SimpleNamespace(send=self._send, sender_host="", take_num_displaced=int)
+        self.router: Any = SimpleNamespace(send=self._send, sender_host="", displaced_at_s=-math.inf)
         self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
         patch.setattr("time.monotonic", lambda: self.now_s)
         patch.setattr("secrets.randbelow", draw.randrange)

@@ -121,7 +121,7 @@ def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: C
                 stack.enter_context(stranger(router.address))
                 assert asks(honest, router) == first
             wait_until(lambda: router.num_connections == 5, "the others to be closed")
-            assert router.take_num_displaced() > 0
+            assert router.displaced_at_s > 0
 
 
 def test_a_peer_can_be_cut_off(context: Context) -> None:
