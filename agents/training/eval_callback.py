@@ -44,8 +44,8 @@ class _Episodes(NamedTuple):
 class EvalCallback(BaseCallback):
     """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule.
 
-    Episodes of the scenario and varied ones count as in the training, each relative to the rule's cost.  A network that is clearly
-    dearer than the rule in the scenario itself is never kept.
+    Episodes of the scenario and varied ones count as in the training, each relative to the rule's cost.  A network must also clearly
+    beat the rule in the scenario alone, because a gain on varied links can hide a loss there.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class EvalCallback(BaseCallback):
         is_best = (
             bool(self._weighted(costs).mean() < self._weighted(best_costs).mean())
             and is_clearly_less(self._weighted(costs), self._weighted(self._rule_costs))
-            and not is_clearly_less(self._rule_costs[0], costs[0])
+            and is_clearly_less(costs[0], self._rule_costs[0])
         )
         if is_best:
             self.best = self._save(bundle, costs)

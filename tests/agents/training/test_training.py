@@ -154,7 +154,7 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
 @pytest.mark.slow
 def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A larger mean saving that comes from one lucky episode does not count, and neither does one at the scenario's expense."""
-    own = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (-1, -1, -1, -1)]
+    own = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (-3, 1, -3, 1)]
     varied = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (0, 0, 0, 0), (90, 90, 90, 90)]
     savings = iter([each for pair in zip(own, varied, strict=True) for each in pair])
     costs = HeldOut.costs
