@@ -23,7 +23,7 @@ help:  ## show this
 	@echo
 	@echo "Options: PYTHON=python3.12 picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
 
-demo: $(STAMP)  ## the main job: build, measure, train, compare in the simulator, check live, report
+demo: $(STAMP)  ## the main job: train an agent for a link that fails, compare it with the rules, and deploy it
 	@echo "== drlctl demo $(ARGS)"
 	@$(BIN)/drlctl demo $(ARGS)
 

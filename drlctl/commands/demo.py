@@ -12,13 +12,11 @@ from drlctl.commands.options import JsonOption, NameOption, OutOption, SeedOptio
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
-DEFAULT = "congested"
-
 
 def command(
     scenario: Annotated[
         str, typer.Option(help="A shipped scenario, or the path of a .toml file.", autocompletion=complete_scenario)
-    ] = DEFAULT,
+    ] = "outages",
     settings: SetOption = None,
     quick: Annotated[bool, typer.Option("--quick", help="Train little and run few short episodes, to see it work.")] = False,
     seed: SeedOption = 0,
@@ -26,11 +24,11 @@ def command(
     name: NameOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Build, measure, train, serve and compare, in one go.
+    """Train an agent, deploy it and compare it, in one go.
 
-    Builds the scenario's model, measures it on device, edge and cloud, and trains a policy in the simulator.  Hundreds of simulated
-    episodes compare it with the heuristics.  A short live run of the best three policies checks the simulator.  Exit code 1 if a live
-    episode failed.
+    By default, a device must answer 99 % of its requests in time while its link keeps failing.  The demo trains a policy, and compares it
+    with the heuristics in hundreds of simulated episodes.  Then the policy and the best rule run on a live site.
+    Exit code 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
@@ -45,13 +43,13 @@ def command(
     from drlctl.workflows.demo import run_demo
 
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name)
-    same = [*([] if scenario == DEFAULT else [scenario]), *(f"--set={setting}" for setting in settings or ())]
-    up = shlex.join(["drlctl", "up", *same, "--bundle", result.bundle])
+    options = [f"--set={setting}" for setting in settings or ()]
+    up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
     lines = [f"report: {result.report}", f"next:   {up}"]
     if as_json:
         print_json(result)
     else:
-        print_report(Report("", [Section("", [*verdict_blocks(result.summary, result.live), Text(lines)])]))
+        print_report(Report("", [Section("", [*verdict_blocks(result.summary, result.live, chosen.goals.in_time), Text(lines)])]))
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

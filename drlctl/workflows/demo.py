@@ -1,6 +1,7 @@
-"""`drlctl demo` as a function of six steps: build, measure, train, simulate, check live, report.
+"""`drlctl demo` as a function of four steps: train, simulate, check live, report.
 
-`run_demo` passes the result of each step to the next ones.  Every process that it starts is stopped, also after an error.
+The demo finds its profile as `drlctl train` does.  With a shipped one, the speed of this host changes only the live check.
+Every process that it starts is stopped, also after an error.
 """
 
 from __future__ import annotations
@@ -24,22 +25,21 @@ from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import for_evaluation
 from drlctl.experiments.running.sim_to_live import sim_to_live
 from drlctl.experiments.studies.policies.comparison import compare
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulator_for
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Simulated, simulator_for
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, heuristics_among
 from drlctl.experiments.studies.reports import write_report
-from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.files import write_json
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.comparison.matchup import live_matchup
 from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
-from drlctl.workflows.profiles.profiling import profile_live
+from drlctl.workflows.profiles.profiling import ensure_pair
 
-NUM_STEPS = 6
+NUM_STEPS = 4
 NUM_EPISODES = {"compiled": 300, "event-driven": 50}
-"""Simulator -> the number of its episodes that give the verdict.  In `congested`, 300 give an interval of about 1 % to either side."""
+"""Simulator -> the number of its episodes that give the verdict."""
 MAX_TIMESTEPS = 300_000
 """Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
 NUM_ENVS = 256
@@ -48,9 +48,8 @@ NUM_EVALUATIONS = 4
 """Evaluations on held-out episodes during the training.  `drlctl train` makes ten."""
 LEFT_OUT = ("generalist", "queue-price")
 """Training begins with the generalist, and the queue price takes part with its tuned factors."""
-NUM_LIVE_RULES = 2
-NUM_LIVE_EPISODES = 4
-MAX_REPEATS = 2
+NUM_LIVE_EPISODES = 2
+MAX_REPEATS = 1
 """Live episodes that may be repeated because of steal time."""
 QUICK_EPISODES = 20
 QUICK_TIMESTEPS = 20_000
@@ -68,9 +67,9 @@ class DemoResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: dict[str, float]
     """Step -> its duration, s."""
     summary: Summary
-    """Of all policies in the simulator."""
+    """The results of all policies in the simulator."""
     live: Summary
-    """Of the best policies on live nodes."""
+    """The results of the learned policy and of the best rule on live nodes."""
 
 
 class Steps:
@@ -114,12 +113,11 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     """Run all steps; `quick`: see `quickened`.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
     scenario = quickened(scenario) if quick else shortened(scenario)
-    for line in (*scenario.topology.emulation_notice(), *training_notice(scenario)):
-        note(line)
+    note(*scenario.topology.emulation_notice(), *training_notice(scenario))
+    scenario, profile = ensure_pair(scenario)
     seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else scenario.episodes_like(NUM_EPISODES[simulator_for(scenario, ())])))
     folder = create_run(root, for_evaluation(scenario), seeds=seeds, learned=LEARNED, name=name)
-    build_model(steps, scenario)
-    profile = measure(steps, scenario, folder)
+    save_profile(profile, folder.profile)
     evaluated, bundle, simulated = learn_and_simulate(steps, scenario, profile, seed, seeds, folder)
     summary = summarise(folder.load_info(), evaluated, simulated.results, simulator=simulated.simulator)
     write_json(folder.summary, summary)
@@ -133,35 +131,18 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     )
 
 
-def build_model(steps: Steps, scenario: Scenario) -> None:
-    """Build a network with early exits in several variants, or find it in the cache."""
-    with steps.step("model", f"build the model {scenario.model}, unless it is in the cache") as line:
-        manifest = load_manifest(ensure_model(scenario.model, progress=line))
-    for name, variant in sorted(manifest.variants.items()):
-        note(f"      {name}: accuracy of its exits {', '.join(f'{share:.1%}' for share in variant.accuracy[SPLIT])}")
-
-
-def measure(steps: Steps, scenario: Scenario, folder: RunFolder) -> Profile:
-    """Measure each stage of each variant on each tier, and calibrate the simulator on live requests."""
-    with steps.step("profile", "start device, edge and cloud, and measure the model on them") as line:
-        profile, residuals = profile_live(scenario, line)
-        save_profile(profile, folder.profile)
-    error = f"median error of the calibrated simulator: {residuals.median_abs_fraction:.1%} over {residuals.num_requests} requests"
-    for text in (error, *residuals.busy_notice(), *profile.steal_notice()):
-        note(f"      {text}")
-    return profile
-
-
 def learn_and_simulate(
     steps: Steps, scenario: Scenario, profile: Profile, seed: int, seeds: range, folder: RunFolder
 ) -> tuple[Scenario, Path, Simulated]:
-    """Tune the queue price, train a policy with PPO, and simulate all policies on `seeds`; the heuristics on a second core meanwhile.
+    """Tune the queue price, train a policy with PPO, and simulate all policies on `seeds`.
 
+    During the training, a second process builds the model and simulates the heuristics.
     Returns the evaluated scenario with the tuned factors, the folder of the bundle, and the results.
     """
     timesteps = training_steps(scenario)
     names = tuple(name for name in default_simulated_names(scenario) if name not in LEFT_OUT)
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        model = pool.submit(ensure_model, scenario.model)
         with steps.step("train", f"tune the best rule and train a policy in the simulator, {timesteps} decisions") as line:
             scenario = with_queue_factors(scenario, profile)
             rules = SimulatedPart(scenario=for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
@@ -170,18 +151,19 @@ def learn_and_simulate(
         with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
             learned = msgspec.structs.replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
             simulated = simulate_parts([learned], done=[(rules, of_rules.result())], progress=line)
+        model.result()
     return rules.scenario, trained.bundle_path, simulated
 
 
 def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, summary: Summary, folder: RunFolder) -> Summary:
-    """Run the first of the simulated episodes live on a site: the released bundle, and the cheapest heuristics."""
-    names = heuristics_among(summary.policies, LEARNED)[:NUM_LIVE_RULES]
+    """Run the first of the simulated episodes live on a site: the released bundle, and the cheapest heuristic."""
+    names = heuristics_among(summary.policies, LEARNED)[:1]
     num_episodes = min(len(evaluated.evaluation.seeds), NUM_LIVE_EPISODES)
     seeds = summary.seeds[:num_episodes]
     evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
     scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)
     with (
-        steps.step("live", f"check the simulator on a live site: {LEARNED} on its device, {' and '.join(names)}") as line,
+        steps.step("live", f"deploy the policy on a live site, and compare it with {names[0]}") as line,
         live_matchup(scenario, profile, names, bundle) as matchup,
     ):
         check = create_run(folder.path, scenario, seeds=seeds, learned=LEARNED, name=folder.live.name)

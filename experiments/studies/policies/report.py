@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.envs.objective import Objective
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import left_out_notice
 from drlctl.experiments.output.report import Block, Facts, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.results.metrics import metrics_in
@@ -25,7 +25,7 @@ from drlctl.experiments.studies.policies.tables import gap_grid, job_grid, polic
 from drlctl.experiments.studies.policies.verdict import verdict_blocks
 
 FIRST_PLOTS = ("cost", "load")
-"""The figures above the table of all policies."""
+"""The figures below the verdict, with which the page opens."""
 MAX_LOSSES = 3
 """The terminal shows at most so many points against the learned policy."""
 JOB_LEGEND = "objective of an episode: the fall of the job's loss times its weight, minus the cost of the requests"
@@ -42,7 +42,7 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
         from drlctl.experiments.studies.policies.figures import run_plots
 
         plots = run_plots(folder, summary, live, records)
-    report = policies_report(summary, folder.load_scenario().objective, records, plots, live)
+    report = policies_report(summary, folder.load_scenario(), records, plots, live)
     if not summary.nodes:
         return report
     gains = describe_gains(summary)
@@ -61,16 +61,17 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
 
 
 def policies_report(
-    summary: Summary, objective: Objective, records: Sequence[Record] = (), plots: Sequence[Plot] = (), live: Summary | None = None
+    summary: Summary, scenario: Scenario, records: Sequence[Record] = (), plots: Sequence[Plot] = (), live: Summary | None = None
 ) -> Report:
     """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
     sheets = [Sheet("policies", [{"policy": name, **msgspec.to_builtins(policy)} for name, policy in summary.policies.items()])]
     meaning = f"difference: cost of the policy in the row compared with that of {summary.reference}"
+    first_plots = [plot for plot in plots if plot.name in FIRST_PLOTS]
     sections = [
-        Section("", _top(summary, objective, live), only="page"),
+        Section("", [Text([conclude(summary).headline], "headline"), *first_plots], only="page"),
+        Section("", _top(summary, scenario, live), only="page"),
         Section("", [Text(_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
-        Section("Cost", [plot for plot in plots if plot.name in FIRST_PLOTS]),
         Section("All policies", [policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
         Section("", _legend(summary), only="page"),
         Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := job_grid(summary)) else []),
@@ -113,18 +114,15 @@ def _findings(summary: Summary) -> list[str]:
     ]
 
 
-def _top(summary: Summary, objective: Objective, live: Summary | None) -> list[Block]:
+def _top(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
     conclusions = conclude(summary)
     caveats = list(conclusions.caveats)
-    blocks: list[Block] = [
-        Text([summary.description], "soft"),
-        Text([f"Cost of a request = {cost_definition(objective)}. Lower is better."]),
-    ]
+    blocks: list[Block] = [Text([f"Cost of a request = {cost_definition(scenario.objective)}. Lower is better."])]
     if live is None:
-        blocks.append(Text([f"{_episodes(summary)}. All policies had the same arrivals, pictures and links."]))
-        blocks += [Text([conclusions.headline], "headline"), Text(conclusions.differences, "list")]
+        blocks.append(Text([summary.description, f"{_episodes(summary)}. All policies had the same arrivals, pictures and links."]))
+        blocks.append(Text(conclusions.differences, "list"))
     else:
-        blocks += verdict_blocks(summary, live)
+        blocks += verdict_blocks(summary, live, scenario.goals.in_time)
         caveats += [f"live check: {line}" for line in (*host_notice(live), *fallback_notice(live), *lost_episodes(live))]
     if summary.comparison is not None:
         blocks.append(Text(conclusions.wins or ["nowhere"], "good", f"Where {summary.learned} is better"))

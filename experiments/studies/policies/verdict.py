@@ -1,12 +1,11 @@
-"""The verdict of `drlctl demo` on one screen: what the learned policy saves in the simulator, and how a live run agrees."""
+"""The verdict of `drlctl demo` on one screen: how many answers of each policy are in time and right, and the bytes that they take."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from drlctl.experiments.output.report import Block, Grid, Text
-from drlctl.experiments.results.difference import TOO_FEW
-from drlctl.experiments.results.metrics import COST, PERCENT
+from drlctl.experiments.results.metrics import COST, KB, PERCENT
 from drlctl.experiments.studies.policies.conclusions import disturbances, policies_by_verdict
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
@@ -22,74 +21,66 @@ RIVALS = {
 """Policy -> the title of the rows that begin with it."""
 EXTENDED = "-extended"
 """End of the names of published methods that choose among the same decisions as the learned policy."""
+VERDICTS = {"cheaper": "The agent loses", "unclear": "A tie", "dearer": "The agent wins"}
+"""How a rule compares with the learned policy -> the verdict.  The worst for the learned policy comes first."""
 FAR_OFF_PERCENT = 10.0
 """With a larger median error of replayed latencies, the live check does not confirm the simulator."""
 
 
-def verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
-    """At most 21 lines of 80 characters.  `summary` is simulated, with the learned policy as reference; `live` has the best policies."""
+def verdict_blocks(summary: Summary, live: Summary, in_time: float | None) -> list[Block]:
+    """At most 22 lines of 80 characters.
+
+    `summary` is simulated, with the learned policy as reference.  `live` has that policy and the best rule.  `in_time`: the goal, if any.
+    """
+    titles = _choose_rows(summary)
+    rows = [(title, name, *_format_figures(summary.policies[name], in_time)) for name, title in titles.items()]
+    rows += [("LIVE", name, *_format_figures(policy, in_time)) for name, policy in live.policies.items()]
+    header = ("strategy", "policy", "in time", "right", "kB sent", "cost", "goal" if in_time else "")
     return [
-        Text([f"{summary.scenario}: {len(summary.seeds)} SIMULATED episodes that training and tuning never saw"]),
-        _savings(summary),
-        Text([_conclusion(summary)], "headline"),
-        Text(["", *_live_check(summary, live), _emulation(summary)]),
+        Text([summary.description, f"{len(summary.seeds)} new SIMULATED episodes; a LIVE site ran {len(live.seeds)} of them."]),
+        Grid(header=header, rows=tuple(rows), emphasised=len(titles) - 1),
+        Text([_state_verdict(summary), *_check_simulator(summary, live), _emulation(summary)]),
     ]
 
 
-def _savings(summary: Summary) -> Grid:
+def _state_verdict(summary: Summary) -> str:
+    """A sentence that calls the comparison with the best rule a win, a tie or a loss."""
+    others = policies_by_verdict(summary)
+    verdict = next(verdict for verdict in VERDICTS if others[verdict])
+    name = others[verdict][0]
+    difference = summary.policies[name].difference
+    assert difference is not None
+    return f"{VERDICTS[verdict]}: {name} costs {difference.phrase}."
+
+
+def _choose_rows(summary: Summary) -> dict[str, str]:
     titles = {name: title for name, title in RIVALS.items() if name in summary.policies}
     extended = [name for name in summary.policies if name.endswith(EXTENDED)]
     titles |= dict.fromkeys(extended[:1], "best extension")
     if summary.comparison is not None:
         titles[summary.comparison.reference] = "the best rule"
-    titles[str(summary.learned)] = "the controller"
-    return Grid(
-        header=("strategy", "policy", "cost", "missed", "learned saves", "95 % interval"),
-        rows=tuple((title, name, *_figures(summary.policies[name])) for name, title in titles.items()),
-        emphasised=len(titles) - 1,
-    )
+    titles[str(summary.learned)] = "the agent"
+    return titles
 
 
-def _figures(policy: PolicySummary) -> tuple[str, ...]:
-    figures = COST.write(policy.cost_mean), PERCENT.write(policy.miss_fraction)
-    if policy.difference is None:
-        return (*figures, "", "")
-    saving = policy.difference.saving or policy.difference.absolute
-    unit = PERCENT if policy.difference.saving else COST
-    if policy.difference.interval == TOO_FEW:
-        interval = TOO_FEW
-    else:
-        interval = f"{unit.write(saving.low)} to {unit.write(saving.high)}"
-    return (*figures, unit.write(saving.mean), interval)
+def _format_figures(policy: PolicySummary, goal: float | None) -> tuple[str, ...]:
+    in_time = 1 - policy.miss_fraction
+    right = "" if policy.accuracy is None else PERCENT.write(policy.accuracy)
+    state = ""
+    if goal:
+        state = "met" if in_time >= goal else "MISSED"
+    return f"{in_time:.2%}", right, KB.write(policy.uplink_bytes_mean), COST.write(policy.cost_mean), state
 
 
-def _conclusion(summary: Summary) -> str:
-    """Whether the learned policy is clearly cheaper than all others, also than those without a row."""
-    others = policies_by_verdict(summary)
-    num_others = len(summary.policies) - 1
-    if others["cheaper"]:
-        return f"This training did not pay: {others['cheaper'][0]} is clearly cheaper."
-    if others["unclear"]:
-        return f"Clearly cheaper than {len(others['dearer'])} of {num_others}; no clear difference to {others['unclear'][0]}."
-    return f"This training's policy is clearly cheaper than all {num_others} other policies."
-
-
-def _live_check(summary: Summary, live: Summary) -> Iterator[str]:
-    yield f"LIVE check: the best {len(live.policies)} on {len(live.seeds)} of these episodes, learned on a site's device"
+def _check_simulator(summary: Summary, live: Summary) -> Iterator[str]:
     gap = summary.sim_to_live
-    if gap is not None and (errors := gap.cost_pct_error_by_policy.values()):
-        yield f"  their simulated cost is {min(errors):+.1f}% to {max(errors):+.1f}% off the live one"
     if gap is not None and (error := gap.latency_median_abs_pct_error) is not None:
+        costs = gap.cost_pct_error_by_policy.values()
+        yield f"Simulated against live: latencies {error:.0f}% off, costs {min(costs):+.0f}% to {max(costs):+.0f}%."
         if error > FAR_OFF_PERCENT:
-            warning = ": NOT confirmed; was the machine busy?"
-        else:
-            warning = f", in the median of {gap.num_compared} requests"
-        yield f"  replayed latencies are {error:.1f}% off{warning}"
-    if live.comparison is not None:
-        difference = live.comparison.difference
-        yield f"  live cost against {live.comparison.reference}: {difference.text} ({difference.interval})"
+            yield "That is far off. If this host is quiet, `drlctl profile` measures it."
     if found := disturbances(live):
-        yield f"  disturbed by {', '.join(found)}: see the report"
+        yield f"The live run had {', '.join(found)}: see the report."
 
 
 def _emulation(summary: Summary) -> str:

@@ -24,7 +24,7 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def video_report(run: VideoRun) -> Report:
-    """The conditions, the tables of settings and strategies, and the advice."""
+    """The advice, the conditions, and the tables of settings and strategies."""
     golden, fixed, *_ = run.rows
     if fixed.settings == golden.settings:
         advice = "No cheaper setting reaches the target. Keep every frame in full resolution, or lower --target."
@@ -33,10 +33,10 @@ def video_report(run: VideoRun) -> Report:
     else:
         advice = f"{fixed.settings[0]} MISSES the target on the frames that did not choose it. Raise --target, or give more frames."
     sections = [
+        Section("", [Text([advice], "headline")]),
         Section("Conditions", [Text([*run.conditions, *run.emulation], "list")]),
         _make_table("first half", "settings", run.ranking),
         _make_table("second half", "strategies", run.rows),
-        Section("", [Text([advice], "headline")]),
     ]
     return Report("Frame rate and resolution of a camera", sections)
 

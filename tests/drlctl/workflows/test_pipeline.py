@@ -85,19 +85,19 @@ def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, r
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
-    """The demo prints six steps, simulates all policies, runs the best three live, and writes a report and a bundle."""
+    """The demo prints four steps, simulates all policies, runs the agent and the best rule live, and writes a report and a bundle."""
     arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
-    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S)
+    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert list(result["seconds"]) == ["model", "profile", "train", "simulate", "live", "report"]
-    assert all(f"[{number}/6]" in done.stderr for number in range(1, 7))
+    assert list(result["seconds"]) == ["train", "simulate", "live", "report"]
+    assert all(f"[{number}/4]" in done.stderr for number in range(1, 5))
     simulated = result["summary"]
     live = result["live"]
     assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 15)
-    cheapest = [name for name in simulated["policies"] if name != "learned"][:2]
+    cheapest = [name for name in simulated["policies"] if name != "learned"][:1]
     assert live["policies"].keys() == simulated["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
     assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
-    assert "LIVE check" in Path(result["report"]).read_text(encoding="utf-8")
+    assert "a LIVE site" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()

@@ -14,7 +14,7 @@ from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
-from drlctl.envs.scenario import EvaluationConfig, Scenario
+from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import term_column
@@ -106,7 +106,7 @@ def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> N
     objective = -sum(record.cost for record in records if record.policy == FAST) / len(SEEDS)
     assert grid.column(1)[grid.column(0).index(FAST)] == f"{objective:.2f}"
     text = io.StringIO()
-    print_report(policies_report(summary, Objective()), text, wide=True)
+    print_report(policies_report(summary, load_scenario("calm")), text, wide=True)
     assert "local steps per round" in text.getvalue()
 
 

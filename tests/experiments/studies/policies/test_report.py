@@ -13,6 +13,7 @@ import pytest
 from PIL import Image
 
 from drlctl.envs.objective import TERMS, Objective
+from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.page import as_html
 from drlctl.experiments.output.report import Plot
 from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, write_figure
@@ -166,7 +167,7 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
     data = PlotData(summary=summary, records=records)
-    text = as_html(policies_report(summary, Objective(), records), {})
+    text = as_html(policies_report(summary, load_scenario("calm"), records), {})
     page = Page(text)
     assert "script" not in page.tags
     assert "i" not in page.tags

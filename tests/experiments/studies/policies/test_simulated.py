@@ -135,6 +135,6 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     assert summary.policies["lucky"].trainings == 3
     assert conclude(summary).caveats[0].startswith("SIMULATED")
     stream = io.StringIO()
-    print_report(policies_report(summary, short.scenario.objective), stream, wide=True)
+    print_report(policies_report(summary, short.scenario), stream, wide=True)
     assert "100 episodes of 60 requests, SIMULATED, all policies in the compiled simulator" in stream.getvalue()
     assert "-20.0% (-20.0% to -20.0%)" in scenarios_grid([summary, summary]).column(2)

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from drlctl.envs.objective import Objective
+from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.studies.policies.conclusions import conclude
 from drlctl.experiments.studies.policies.report import MAX_LOSSES, policies_report
@@ -20,7 +20,7 @@ SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER
 def printed(summary: Summary) -> str:
     """What the terminal shows."""
     stream = io.StringIO()
-    print_report(policies_report(summary, Objective()), stream)
+    print_report(policies_report(summary, load_scenario("calm")), stream)
     return stream.getvalue()
 
 

@@ -24,29 +24,28 @@ def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = ()) -> lis
     gap = sim_to_live([*learned, *rule], by_arm(three_seeds("learned", [0.9 * cost for cost in NOISE]) + rule))
     summary = msgspec.structs.replace(summary_of(learned, rule, *others), sim_to_live=gap)
     stream = io.StringIO()
-    print_report(Report("", [Section("", verdict_blocks(summary, summary_of(learned, rule, failures=failures)))]), stream)
+    print_report(Report("", [Section("", verdict_blocks(summary, summary_of(learned, rule, failures=failures), 0.99))]), stream)
     return stream.getvalue().splitlines()
 
 
 def test_it_fits_a_screen(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also with a disturbed live run there is room for the next command.  It has savings, the simulator's error and the emulation."""
+    """Also with a disturbed live run there is room for the next command.  It has the goal, the simulator's error and the emulation."""
     monkeypatch.setenv("COLUMNS", "80")
     lines = screen(1.25, (EpisodeFailure(policy="learned", seed=4, error="died"),))
-    assert len(lines) <= 21
+    assert len(lines) <= 22
     assert max(map(len, lines)) <= 80
     text = " ".join(" ".join(lines).split())
-    assert "device-only 4.200 0% 75.0% 75.0% to 75.0%" in text
-    assert "queue-price-tuned 1.312 0% 20.0% 20.0% to 20.0%" in text
-    assert "-10.0% to +0.0% off" in text
-    assert "latencies are 20.0% off: NOT confirmed" in text
-    assert "disturbed by failed episodes" in text
+    assert "never offload device-only 100.00% 100.0% 0 4.200 met" in text
+    assert "LIVE queue-price-tuned" in text
+    assert "latencies 20% off, costs -10% to +0%. That is far off" in text
+    assert "The live run had failed episodes" in text
     assert "EMULATED: device, uplink." in text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule_factor", "words"),
-    [(1.25, "cheaper than all 10 other"), (1.0, "no clear difference to queue-price-tuned"), (0.8, "queue-price-tuned is clearly cheaper")],
+    [(1.25, "The agent wins: queue-price-tuned costs +25.0%"), (1.0, "A tie: queue-price-tuned"), (0.8, "The agent loses: queue")],
 )
 def test_it_claims_only_what_the_intervals_show(rule_factor: float, words: str) -> None:
     """A tie and a loss are called so."""
