@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick soak providers servers arm lowest lock kept check bench docs clean install
+.PHONY: help demo test quick pages soak providers servers arm lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -36,6 +36,10 @@ test: $(STAMP)  ## every test
 quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute
 	@echo "== pytest without slow and live tests $(ARGS)"
 	@DRLCTL_SEEDS=0.05 $(BIN)/python -m pytest -n 2 -m "not slow" --hypothesis-profile=quick --durations=20 --durations-min=1 $(ARGS)
+
+pages: $(STAMP)  ## the commands of the documentation, and the benchmarks, at a tiny size
+	@echo "== the commands of all pages"
+	@DRLCTL_PAGES=all $(BIN)/python -m pytest tests/test_pages.py tests/benchmarks/test_smoke.py $(ARGS)
 
 soak: $(STAMP)  ## messages and faults from SEEDS=20 times as many seeds as in the tests
 	@echo "== the tests of faults, with $(SEEDS) times the seeds"

@@ -1,4 +1,4 @@
-# A site on one host, with Prometheus and Grafana: see docs/how-to/containers.md.
+# A site on one host, with Prometheus and Grafana: see docs/deploy/containers.md.
 #
 #   docker compose up --detach --build
 #   docker compose exec device drlctl infer /examples/seven.png

@@ -1,4 +1,4 @@
-"""The tables of docs/concepts/results.md: all policies in all scenarios, simulated with the shipped profiles.
+"""Benchmark of all policies in all scenarios, simulated with the shipped profiles.
 
     python -m benchmarks.baselines [SCENARIO...]
 

@@ -1,4 +1,4 @@
-"""The top of docs/deploy.md on three hosts with delayed links, the device behind NAT; then kills, a restore and a removal.
+"""The top of docs/deploy/machines.md on three hosts with delayed links, the device behind NAT; then kills, a restore and a removal.
 
     python -m benchmarks.joining MODEL.onnx PICTURES
 

@@ -1,4 +1,4 @@
-"""Three hosts in network namespaces, deployed as in docs/deploy.md, on links that drlctl does not emulate.
+"""Three hosts in network namespaces, deployed as in docs/deploy/machines.md, on links that drlctl does not emulate.
 
     device --wire-- modem --rate and buffer--> edge, controller --wire-- cloud
 

@@ -7,7 +7,7 @@
 
 The agent is trained as by `drlctl train`.  The tuned queue price decides the requests in all rows but one, so that the rows differ only
 in tau.  The cost of an episode is that of its requests, plus `objective.loss_drop` times the job's last loss.
-docs/concepts/tau.md has the results.
+docs/evaluate/results.md has the results.
 
 Hindsight knows an episode's arrivals, links and end.  It divides the episode into NUM_WINDOWS equal times, and tries every tau in one
 window after the other.  That is a local search, so the very best schedule saves more.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import re
 
 from sphinx.application import Sphinx
 
@@ -15,17 +15,16 @@ html_theme = "furo"
 html_title = "drlctl"
 html_show_sourcelink = False
 
-SECTIONS = {"Tutorials": "tutorial/*", "How-to guides": "how-to/*", "Concepts": "concepts/*", "Reference": "reference/*", "More": "*"}
-"""Title in the navigation -> its pages, a pattern of paths below this folder without their suffix."""
 
 
 def add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
-    """Append the navigation to the first page.  It is not in index.md, because GitHub would show it as code."""
+    """Make the navigation from the sections and links of index.md.  That file has no toctree, because GitHub would show it as code."""
     if page != "index":
         return
-    for title, pages in SECTIONS.items():
-        if [path for path in Path(__file__).parent.glob(f"{pages}.md") if path.name != "index.md"]:
-            source[0] += f"\n\n```{{toctree}}\n:hidden:\n:glob:\n:caption: {title}\n\n{pages}\n```\n"
+    for section in source[0].split("\n## ")[1:]:
+        title = section.partition("\n")[0]
+        pages = "\n".join(re.findall(r"\]\((.+?)\.md\)", section))
+        source[0] += f"\n\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n{pages}\n```\n"
 
 
 def setup(app: Sphinx) -> None:

@@ -23,18 +23,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "examples").glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
 COMMANDS = typer.main.get_command(app)
 FOLDERS = ("runtime", "envs", "agents", "experiments", "drlctl", "benchmarks", "tests", "docs", "examples")
-WRITTEN_BY_READERS = {
-    "detector.py",
-    "photos.py",
-    "sentiment.py",
-    "frugal.py",
-    "edge_first.py",
-    "my_rules.py",
-    "rooms.py",
-    "my.toml",
-    "shop.toml",
-    "phone.toml",
-}
+WRITTEN_BY_READERS = {"photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml"}
 """Files that a page tells its readers to write."""
 FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
 PYTHON_FILE = re.compile(r"`([a-z_0-9/]+\.(?:py|toml))`")

@@ -1,4 +1,4 @@
-"""The commands that docs/concepts/techniques.md names for the survey run at a tiny size, and each technique shows its effect.
+"""The commands that docs/evaluate/studies.md names for the survey run at a tiny size, and each technique shows its effect.
 
 Rows that differ only in `--technique` run as one command, so that they share its nodes.
 """
@@ -27,7 +27,7 @@ from tests.experiments.studies.video.camera import draw_frames, write_detector
 from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
 from tests.runtime.models.onnx_files import EYE, PLAIN
 
-PAGE = Path(__file__).parents[1] / "docs" / "concepts" / "techniques.md"
+PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
 TECHNIQUE = re.compile(r' --technique (?:"[^"]+"|\S+)')
 SURVEY = (
     "levels", "centralised", "decentralised", "hybrid", "federated learning", "aggregation frequency control", "gradient compression",

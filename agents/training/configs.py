@@ -1,4 +1,4 @@
-"""Settings of the learning algorithms.  docs/concepts/policy.md explains them."""
+"""Settings of the learning algorithms.  docs/train/policy.md explains them."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from docs.generate.markdown import page, table
 from drlctl.controller.metrics import REASONS, Metrics
 
 TEXT = """\
-`drlctl serve` has these metrics on its page `/metrics`. [Operate the controller](../how-to/operate-the-controller.md) shows how to
+`drlctl serve` has these metrics on its page `/metrics`. [Operate the controller](../deploy/watch.md) shows how to
 collect them, and has examples of alerts. Processor time, memory and open files of the process are there too, as `process_*`."""
 
 REASONS_TEXT = """\

@@ -6,7 +6,7 @@ from docs.generate.markdown import page, table
 from drlctl.monitoring.node_metrics import EVENTS, NODE_METRICS, NodeMetric
 
 TEXT = """\
-`drlctl join --http HOST:PORT` has these metrics on its page `/metrics`. [Operate the controller](../how-to/operate-the-controller.md)
+`drlctl join --http HOST:PORT` has these metrics on its page `/metrics`. [Operate the controller](../deploy/watch.md)
 shows how to collect them. They are at most one second old. Processor time, memory and open files of the process are there too, as
 `process_*`."""
 

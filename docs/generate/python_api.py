@@ -83,7 +83,7 @@ with drlctl.Client() as client:
     print(client.infer("photo.jpg").answer)
 ```
 
-[Ask from Python](../how-to/ask-from-python.md) has all inputs and errors.""",
+[Ask from Python](../deploy/ask-from-python.md) has all inputs and errors.""",
         "",
         (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
     ),

@@ -16,7 +16,7 @@ from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
-`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../how-to/replay-a-paper.md) shows a complete one.
+`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) shows a complete one.
 An unknown key is an error, and the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {
@@ -61,7 +61,7 @@ def replays_page(tables: Path) -> str:
     """docs/reference/replays.md, computed from the tables in a folder."""
     introduction = (
         "Experiments of papers, played in the simulator from the papers' own measurements. Published figures stand beside the simulated"
-        " ones. [Replay a paper](../how-to/replay-a-paper.md) explains how to add one."
+        " ones. [Replay a paper](../evaluate/replay-a-paper.md) explains how to add one."
     )
     outcomes, parts = list[str](), list[str]()
     for name in shipped_replays():

@@ -36,7 +36,7 @@ def command(
         typer.Option(
             "--from",
             help="Make the profile from a table of measurements in place of measuring: a CSV file, or a .toml file that describes one"
-            " (docs/how-to/use-measured-tables.md). --model then chooses a model of the table, or names it [default: measure].",
+            " (docs/reference/measured-tables.md). --model then chooses a model of the table, or names it [default: measure].",
         ),
     ] = None,
     wide: WideOption = False,

@@ -47,8 +47,8 @@ EXIT_CODES: dict[int, str] = {
 _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
     (PeerLost, "`drlctl up` in another terminal starts a site on this host, and `drlctl status` shows what is down"),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
-    (InvalidModel, "docs/how-to/own-network-and-data.md lists what a network needs to be cut"),
-    (MissingExtra, "docs/how-to/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),
+    (InvalidModel, "docs/start/add-a-model.md lists what a network needs to be cut"),
+    (MissingExtra, "docs/start/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),
     (UnknownModel, "`drlctl models list` shows the models"),
     (SystemFailure, "`drlctl doctor` checks this machine"),
 )

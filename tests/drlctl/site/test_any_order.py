@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 NUM_EVENTS = 20
 TRUSTS = {"device": {"edge"}, "edge": {"device", "edge"}, "cloud": {"edge"}}
-"""As in docs/security.md."""
+"""As in docs/reference/security.md."""
 
 
 class Story:

@@ -1,4 +1,4 @@
-"""The journey of docs/how-to/train-for-a-site.md, on a site of `drlctl init` and two devices that have joined, without a cloud."""
+"""The journey of docs/train/for-a-site.md, on a site of `drlctl init` and two devices that have joined, without a cloud."""
 
 from __future__ import annotations
 

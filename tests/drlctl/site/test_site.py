@@ -1,4 +1,4 @@
-"""A site of real processes on this host, made with the commands of docs/deploy.md."""
+"""A site of real processes on this host, made with the commands of docs/deploy/machines.md."""
 
 from __future__ import annotations
 
