@@ -61,11 +61,11 @@ def test_a_trainer_cannot_copy_private_data(tmp_path: Path) -> None:
         node_config(tmp_path, make_machine("device"), "fit.data.private = true").training.resolve(copying)
 
 
-@pytest.mark.parametrize("architecture", ["centralised", "split"])
-def test_no_job_copies_the_examples_of_a_joined_device(tmp_path: Path, architecture: str) -> None:
+@pytest.mark.parametrize(("architecture", "cut"), [("centralised", 0), ("split", 1)])
+def test_no_job_copies_the_examples_of_a_joined_device(tmp_path: Path, architecture: str, cut: int) -> None:
     machine = replace(make_machine("device"), options=NodeOptions(data={"stock": str(tmp_path)}))
     with pytest.raises(NotAllowed, match="stay on this node"):
-        node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, data=DataSpec(source="stock")))
+        node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, cut=cut, data=DataSpec(source="stock")))
 
 
 def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:
