@@ -106,7 +106,7 @@ def at_fixed_pace(topology: Topology, full_model_s: float) -> Topology:
 
 
 def allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
-    """The cuts (p, q) of a place.  With cloud-edge inference, the edge always runs some of the stages."""
+    """The cuts (p, q) of a place.  With cloud-edge inference, device or edge runs the first stages, and the cloud the others."""
     end = num_stages
     match place:
         case "cloud":

@@ -111,6 +111,8 @@ def decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Tech
             technique("cascade", f"{small} on the device first, and the edge if it is unsure, against {large} on the edge", away, cascade),
             *variants,
         )
+    if cost_model.exit_ends[-1] == 1:  # one stage has neither a cut nor an early exit
+        return tuple(variants)
     split = _best_split(cost_model)
     shown = [technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
     if home.exit:
