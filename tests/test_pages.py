@@ -28,6 +28,7 @@ ROOT = Path(__file__).parents[1]
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SAVED_FILE = re.compile(r"Save (?:this|it) as `(\S+)`:\n+```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 NEXT = re.compile(r"^next[^:]*: +(drlctl .*)", re.MULTILINE)
+READY = re.compile(r'until Ctrl-C|"ready": ?true')
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if BLOCK.search(page.read_text(encoding="utf-8"))]
 SERVERS = ("drlctl up", "drlctl init")
 SMALLER = {
@@ -78,7 +79,7 @@ class Reader:
             process = subprocess.Popen(["sh", "-c", line], cwd=self._folder, env=self._environment, stdout=file, stderr=file)
         if is_server:
             self._server = process
-            until(lambda: "until Ctrl-C" in log.read_text() or process.poll() is not None, LIMIT_S)
+            until(lambda: bool(READY.search(log.read_text())) or process.poll() is not None, LIMIT_S)
         else:
             process.wait(LIMIT_S)
         self.outputs[command] = log.read_text()

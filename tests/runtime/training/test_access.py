@@ -73,7 +73,7 @@ def test_state_is_below_its_folder(access: TrainingAccess, name: str) -> None:
 @pytest.mark.parametrize("name", ["..", "/etc", "cifar/..", "earlier", ""])
 def test_data_sets_are_known_by_name(access: TrainingAccess, name: str) -> None:
     """Names are never used as paths."""
-    with pytest.raises(NotAllowed, match="--data"):
+    with pytest.raises(NotAllowed, match="no data set named"):
         access.resolve(FitJob(data=DataSpec(source=name)))
 
 

@@ -25,7 +25,7 @@ def test_every_node_refuses_what_its_operator_has_not_allowed(cluster: RunningNo
     )
     jobs = {
         "--allow-network": [FitJob(network=network) for network in networks],
-        "--data": [FitJob(data=DataSpec(source=path)) for path in outside],
+        "no data set named": [FitJob(data=DataSpec(source=path)) for path in outside],
         "folder for jobs": [FitJob(folder=path) for path in outside],
     }
     with Context() as context:

@@ -116,10 +116,10 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
 
 @pytest.mark.slow
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
-    """The cost is defined before the first result; what is emulated and modelled, the command and the files are named."""
+    """The verdict and its chart come first, and then the definition of the cost; what is emulated and modelled, the command and the files are named."""
     text = reported.report.read_text()
     definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing answer + 0.2 per joule"
-    assert text.index(definition) < text.index('class="headline"')
+    assert text.index('class="headline"') < text.index("<figure") < text.index(definition) < text.index("All policies")
     for words in ("EMULATED", "MODELLED", "drlctl evaluate toy", "1, 2, 3", "records.jsonl", "PNG, PDF and SVG", "Student"):
         assert words in text
 
