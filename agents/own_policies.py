@@ -29,7 +29,7 @@ class CheckedPolicy:
     """A policy whose decisions are checked, because a device replaces an invalid one by its fallback's."""
 
     def __init__(self, name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> None:
-        """Make the policy.  Without a factory, that of this name is imported now.  Raises InvalidInput."""
+        """Make the policy.  If `factory` is None, it is looked up by `name` and imported now.  Raises InvalidInput."""
         self.name = name
         self._decisions = decisions
         factory = factory or find_factory(name)

@@ -22,8 +22,8 @@ class Policy(Protocol):
     Decisions come from the cost model that the policy was made with.  They use no tier that the observation marks as unreachable,
     unless the policy is static.  After `reset(seed)` they depend only on the seed and the observations.
 
-    A class of your own needs only `decide`.  drlctl calls it with two CostModels: that of all valid decisions, and that of the
-    catalogue, at most 64 of them, among which learned policies choose.
+    A class of your own needs only `decide`.  drlctl constructs it with two CostModels: one of all valid decisions, and one of the
+    catalogue, the at most 64 decisions among which learned policies choose.
     """
 
     @property
@@ -53,7 +53,7 @@ class TauRule(Protocol):
         """Start an episode."""
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """One of the job's `taus` for the next observation of each of N episodes, [N].  It counts where a tau is due."""
+        """One of the job's `taus` for the next observation of each of N episodes, [N].  It is used only where a tau is due."""
 
 
 class BatchPolicy(Policy, Protocol):
@@ -64,4 +64,4 @@ class BatchPolicy(Policy, Protocol):
         """The decisions among which it chooses."""
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
-        """Indices [N] into `decisions`, for N observations.  They are the decisions of `decide`."""
+        """Indices [N] into `decisions`, for N observations.  `decide` would make the same decisions."""

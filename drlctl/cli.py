@@ -77,7 +77,7 @@ class Commands(TyperGroup):
 
 
 class Command(TyperCommand):
-    """A command that takes `--site=FOLDER` like all others, also if its --site is a flag and the folder an argument."""
+    """A command that accepts `--site=FOLDER` even if its --site is a flag and the folder is an argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line.  `ctx` is typer's context."""
@@ -91,7 +91,7 @@ def _name(module: Any) -> str:
 
 
 def _is_usage(exc: Exception) -> bool:
-    """Whether typer prints it itself: a usage error, of click or of typer's own copy of it."""
+    """Whether this is a usage error, which typer prints itself.  It may come from click or from typer's own copy of click."""
     return hasattr(exc, "exit_code") and hasattr(exc, "format_message")
 
 

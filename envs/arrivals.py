@@ -13,7 +13,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidConfig
 
 DEVICE_HEADER = ["time_s", "device"]
-"""With this first line, the second column tells whose arrival a line is.  The devices of a scenario replay these in turn."""
+"""The header of a file whose second column names the device of each arrival.  A scenario's devices replay these devices in turn."""
 ROUNDING = 1e-6
 BURST_REQUESTS = 32
 """About the number of requests over which a device averages its load."""

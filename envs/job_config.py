@@ -14,7 +14,7 @@ from drlctl.runtime.topology import require
 TAUS = (1, 2, 5, 10, 20, 50, 100)
 """Default choices of tau.  Source: a selection of the fixed taus in Wang et al., JSAC 2019, figure 4."""
 ENDLESS = 1_000_000
-"""Number of rounds of a job beside requests, which in fact ends with their episode."""
+"""Nominal number of rounds of a training job beside requests.  The job really ends with the episode."""
 
 
 class JobConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

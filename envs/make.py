@@ -28,7 +28,7 @@ def make_sim(scenario: AnyScenario = "congested", profile: AnyProfile = None, *,
     """Make `drlctl/OffloadSim-v0`, an environment on the event-driven simulator.
 
     `scenario`: the name of a shipped scenario, the path of a TOML file, or a Scenario.
-    `profile`: the path of a profile, a Profile, or None for the one that the scenario names, or else the shipped one of its model.
+    `profile`: the path of a profile, or a Profile.  None: the profile that the scenario names, or else the shipped one of its model.
     `split`: the part of the data set that the requests' inputs are drawn from, "validation" or "test".
     `options`: keyword arguments of OffloadEnv, for a reward or an observation of your own.
     With the profile of another model, requests use that model.

@@ -30,11 +30,11 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self.possible_agents = list(scenario.topology.names("device"))
 
     def observation_space(self, agent: str) -> spaces.Space[Any]:
-        """The same for all agents."""
+        """The observation space, which all agents share."""
         return self._env.observation_space
 
     def action_space(self, agent: str) -> spaces.Space[Any]:
-        """The same for all agents."""
+        """The action space, which all agents share."""
         return self._env.action_space
 
     def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
@@ -54,7 +54,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         return self._seen[agent]
 
     def step(self, action: Action | None) -> None:
-        """Decide the request of `agent_selection`, and simulate until the next request of any device.  None after its termination."""
+        """Decide the request of `agent_selection`, and simulate until any device's next request.  Pass None for a terminated agent."""
         if action is None or self.terminations[self.agent_selection] or self.truncations[self.agent_selection]:
             self._was_dead_step(action)
             return

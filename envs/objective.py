@@ -108,7 +108,7 @@ class Term(NamedTuple):
 
 
 OwnPrice = Callable[[Any], Mapping[str, Any]]
-"""A price in place of an objective's: a function from the `Quantities` of requests, floats or arrays, to the price by term."""
+"""A custom price that replaces the objective's: a function from the `Quantities` of requests, floats or arrays, to the price by term."""
 
 TERMS: dict[str, Term] = {
     "latency": Term("latency_per_s", "latency_s"),
@@ -124,7 +124,7 @@ TERMS: dict[str, Term] = {
 JOB_TERMS: dict[str, Term] = {"loss": Term("loss_drop", lambda job: -job.loss_drop)}
 """Terms of the training job, functions of `JobProgress`."""
 CONSTRAINED = ("miss", "error", "uplink_bytes", "energy_joules")
-"""The quantities behind the goals.  Environments give their sums in `info["costs"]`, for constrained learning."""
+"""The quantities that goals can limit.  Environments give their sums in `info["costs"]`, for constrained learning."""
 TRAINING_TERM = "training"
 """Name of the job's price in rewards and records."""
 ROUNDING_S = 1e-9
@@ -199,25 +199,25 @@ class OutcomeQuantities:
 
     @property
     def miss(self) -> float:
-        """See Quantities."""
+        """1 if the request failed or its answer came after the deadline, else 0."""
         late = self._outcome.latency_s > self._outcome.deadline_s + ROUNDING_S and self._outcome.deadline_s > 0
         return float(self._failed or late)
 
     @property
     def error(self) -> float:
-        """See Quantities."""
+        """1 if the request failed, else the probability that its answer is wrong."""
         return 1.0 if self._failed else self._wrong
 
     @property
     def memory_bytes(self) -> int:
-        """See Quantities."""
+        """Peak memory of the tiers that computed, encoded or decoded anything for the request; 0 without a decision."""
         if self._outcome.decision is None:
             return 0
         return used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown)
 
 
 def used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:
-    """Sum over the tiers that computed, encoded or decoded anything for the request."""
+    """The memory of the tiers that computed, encoded or decoded anything for the request, summed."""
     seconds = zip(breakdown.compute_s, breakdown.codec_s, strict=True)
     return sum(memory for memory, (compute_s, codec_s) in zip(memory_bytes, seconds, strict=True) if compute_s + codec_s > ROUNDING_S)
 

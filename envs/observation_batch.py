@@ -19,7 +19,7 @@ JOB_ROW = {name: index for index, name in enumerate(JOB_ROWS)}
 
 
 def job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
-    """The numbers of one view, [10, 1]."""
+    """The fields of a JobView as a column [10, 1], in the order of JOB_ROWS."""
     return np.array([[float(getattr(view, name))] for name in JOB_ROWS])
 
 
@@ -66,7 +66,7 @@ RAW_FIELDS = (
 ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
 OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
-"""The rows of `RawState.contention`: the jobs of other devices on edge, wan and cloud, those devices, and this one's requests so far."""
+"""Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other devices; own requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
 
@@ -91,12 +91,12 @@ class RawState:
     `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
     `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
     `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
-    `tensor_bytes` is float64 [N], as in Observation, or None if all are 0.
+    `tensor_bytes` is float64 [N], the sizes of pictures that came as tensors and not as files, or None if all are 0.
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     The edge's cores include its gain from batches.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
-    `prices` is float64 [3, N], as in Observation; None without goals.
+    `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
     """
 
     __slots__ = ("contention", "file_bytes", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
@@ -272,7 +272,7 @@ def _values(observation: Observation) -> tuple[float, ...]:
 
 
 def trend_rows(trends: Trends) -> tuple[float, ...]:
-    """The rows of `Observation.trends`."""
+    """The fields of `Observation.trends` that are the last rows of RAW_FIELDS, in that order."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
 
 

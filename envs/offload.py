@@ -40,7 +40,7 @@ Action = np.int64 | npt.NDArray[np.int64]
 def action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
     """The action space of one request: its decision, and the job's tau if a training job runs beside the requests.
 
-    Stable-Baselines3 saves the space with an agent.  Its attribute `meaning` lets that file be a policy (agents/wrappers/agent.py).
+    Stable-Baselines3 saves the space with an agent.  Its attribute `meaning` lets drlctl load that file (agents/wrappers/agent.py).
     """
     space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
     if cost_model.job is not None:
@@ -215,7 +215,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return float(sum(self._price(OutcomeQuantities(outcome)).values()))
 
     def render(self) -> Any:
-        """The picture as an array [height, width, 3] with `rgb_array`; None with `human`, whose window shows every step by itself."""
+        """With `rgb_array`, return the picture [height, width, 3].  With `human`, return None; the window updates at every step."""
         if self._renderer is None or self._step is None:
             return None
         decision, outcomes = self._last

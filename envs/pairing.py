@@ -1,6 +1,6 @@
-"""Pairs of a scenario and a profile: any scenario with the profile of any model, on common machines.
+"""Fits any scenario and the profile of any model together, so that both describe the same machines.
 
-The scenario has links, load and objective, the profile has the model and its times on each tier.  Both can have the speed of a tier:
+The scenario has links, load and objective.  The profile has the model and its times on each tier.  Both can give the speed of a tier:
 
     scenario gives it (`full_model_s` or `slowdown`)    the profile's times are converted to that speed
     scenario does not                                   the tier is as fast as in the profile, and emulated if it was
@@ -35,7 +35,7 @@ class Pair(NamedTuple):
 
 
 def pair(scenario: Scenario, profile: Profile) -> Pair:
-    """The scenario with the profile's model and machines, and the profile with times on them.
+    """Fit a scenario and a profile together: the scenario gets the profile's model, and both get the same machine speeds.
 
     Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training job, and InvalidConfig if the scenario
     cannot run with this model: a deadline that no decision can meet, or background requests with a variant that the model does not have.
@@ -89,7 +89,7 @@ def _for_table(scenario: Scenario, profile: Profile) -> Scenario:
 
 
 def stretch_notice(scenario: Scenario, chosen: Scenario) -> list[str]:
-    """A line about the times of `chosen`, which `for_model` or `pair` made of `scenario`; empty if they are the same."""
+    """A line that reports by how much the times of `chosen` are stretched relative to `scenario`; empty if they are not."""
     factor = chosen.workload.deadline_s / scenario.workload.deadline_s
     if factor == 1:
         return []
@@ -104,7 +104,7 @@ def stretch_notice(scenario: Scenario, chosen: Scenario) -> list[str]:
 
 
 def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
-    """Both with the speeds of the scenario, or for a tier without one, of the profile."""
+    """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the profile's."""
     topology = scenario.topology
     if not profile.machines:
         raise InvalidProfile(

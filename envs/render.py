@@ -84,7 +84,7 @@ class Renderer:
 
 
 def _stages(decision: Decision | None, end: int) -> tuple[tuple[int, int], ...]:
-    """The first and the last + 1 stage that each tier computes."""
+    """The half-open range of stages that each tier computes."""
     if decision is None:
         return ((0, 0),) * 3
     first, second = decision.cuts
@@ -110,7 +110,7 @@ def _draw_node(axes: Axes, left: float, tier: str, observation: Observation | No
 
 
 def _draw_link(axes: Axes, left: float, observation: Observation | None, index: int) -> None:
-    """An arrow with the rate and what is under way."""
+    """An arrow with the link's rate and its outstanding bytes."""
     axes.annotate("", (left + 0.8, 1.25), (left, 1.25), arrowprops={"arrowstyle": "->", "color": SOFT})
     if observation is not None:
         link = observation.links[index]

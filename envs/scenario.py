@@ -87,7 +87,7 @@ class EvaluationConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 QueueFactors = tuple[NotNegative, NotNegative, NotNegative]
-"""See agents/heuristics/queue_price.py."""
+"""Factors of the queue price for device, uplink and edge (agents/heuristics/queue_price.py)."""
 USUAL_QUEUE_FACTORS: QueueFactors = (1.0, 0.3, 6.0)
 """Factors without tuning.  Of eleven triples they cost least on average over 24 random worlds and 4 shipped scenarios."""
 
@@ -98,14 +98,14 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     edge: NotNegative = 4.5
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
     wan: NotNegative = 10.0
-    """The same for the link from the edge to the cloud."""
+    """Factor on the time by which a request delays the jobs of other devices on the link from the edge to the cloud."""
     cloud: NotNegative = 10.0
-    """The same for the cloud."""
+    """Factor on the time by which a request delays the jobs of other devices in the cloud."""
     margin: NotNegative = 0.15
     """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline."""
     first_margin: NotNegative = 0.0
-    """A further margin for about the first ten requests of a device. If all devices start together, no price has risen yet.
-    A busy crowd adds to it."""
+    """Extra margin for about the first ten requests of a device, because no price has risen yet if all devices start together.
+    It grows with the request rate of the other devices."""
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -192,12 +192,12 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def allowance(self) -> Allowance:
-        """The losses that the owner allows."""
+        """The lossy techniques that the scenario allows, and its limit on changed answers."""
         return Allowance(self.goals.changed_answers, self.workload.allow_lossy, self.techniques.early_exit)
 
     @property
     def episode_goals(self) -> Goals:
-        """The goals of an episode.  One that is shorter than the period gets its share of the budgets."""
+        """The goals of an episode.  An episode that is shorter than the goals' period gets a proportional share of the budgets."""
         goals = self.goals
         share = min(self.workload.num_requests / mean_rate_per_s(self.workload) / goals.period_s, 1.0)
         budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
@@ -216,7 +216,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return self.topology.num_devices * self.workload.num_requests
 
     def episodes_like(self, num_episodes: int) -> int:
-        """Episodes to run in place of `num_episodes` with one device.  A rule of thumb: divide by the root of the number of devices."""
+        """Scale a number of episodes for one device to this scenario.  A rule of thumb: divide by the root of the number of devices."""
         return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
 
     @property
@@ -341,7 +341,7 @@ def read_scenario(path: Path) -> Scenario:
 
 
 def move_old_keys(tables: dict[str, Any]) -> dict[str, Any]:
-    """Earlier releases of a site have `goals.changed_answers` in [workload].  If both keys are there, the new one counts."""
+    """Move `workload.max_changed_answers` of a site's earlier releases to `goals.changed_answers`.  If both exist, the new key counts."""
     if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
         return changed({"goals": {"changed_answers": workload.pop("max_changed_answers")}}, tables)
     return tables

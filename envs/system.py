@@ -73,7 +73,7 @@ class TrainingSystem(System, Protocol):
     """A system that can run a training job beside its requests."""
 
     def reset(self, seed: int, *, tau: TauSpec | None = None) -> SystemStep:
-        """As `System.reset`.  `tau` is the rule that sets the job's tau; None: decisions set it."""
+        """Start an episode with empty queues.  `tau` is the rule that sets the job's tau; None: decisions set it."""
 
     def job_report(self) -> JobReport | None:
         """Results so far of the job in the current or last episode; None without a job."""

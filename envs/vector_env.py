@@ -67,7 +67,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         view: ViewChoice = None,
         varied_share: float = 0.0,
     ) -> None:
-        """Arguments and errors as for `VectorSim`, and `view` as in envs/features/view.py."""
+        """`view` selects the form of the observations (envs/features/view.py).  The other arguments and the errors are `VectorSim`'s."""
         self.sim = simulator_class(scenario)(
             scenario,
             profile,

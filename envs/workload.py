@@ -44,7 +44,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
     allow_lossy: tuple[str, ...] = ()
-    """Techniques that may be used whatever they change: variants such as `int8`, `exits`, and codecs such as `webp30` or `fp16-codec`."""
+    """Techniques allowed even if they change answers: variants such as `int8`, `exits`, and codecs such as `webp30` or `fp16-codec`."""
     inputs: InputsConfig = InputsConfig()
     """Pictures that the requests carry."""
     arrivals: FilePath = ""
@@ -106,7 +106,7 @@ _DEVICE_SALT = 14
 
 
 def device_seed(seed: int, device: int) -> int:
-    """The seed of a device in the episode of this seed.  The first device has the episode's."""
+    """Derive a device's seed from the episode's seed.  The first device uses the episode's seed itself."""
     if device:
         return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31))
     return seed

@@ -19,19 +19,26 @@ from drlctl.runtime.messages.goals import GoalName, Goals, GoalState, GoalView
 NUM_SLOTS = 30
 """Parts of a period, such as the days of a month."""
 USABLE_SHARE, LAST_SHARE = 0.98, 0.04
-"""Spending stops at this share of a budget, because requests may be on their way.  In so much before that, the price rises to its top."""
+"""Spending stops at `USABLE_SHARE` of a budget, because requests may still be in flight.
+
+Over the `LAST_SHARE` of the budget before that point, the price rises to its maximum.
+"""
 STEADY_PACE, CAREFUL_PACE, RESERVE_PACE = 0.9, 0.75, 6.0
-"""Budgets that a device spends in a period, without and with a goal for time; and further reserves at the highest price of a miss."""
+"""The rates at which debt is paid off, in budgets per period.
+
+`STEADY_PACE` applies without the goal `in_time`, and `CAREFUL_PACE` with it.
+At the highest price of a miss, `RESERVE_PACE` times the budget's reserve is added to `CAREFUL_PACE`.
+"""
 MOST_DEBT = 0.08
-"""As a share of a budget."""
+"""The debt at which a price reaches its maximum, as a share of the budget."""
 BYTE_PRICE, JOULE_PRICE, PRICE_RANGE = 1e-9, 1e-4, 1e7
-"""From no debt to the most, a price rises from about the first or the second of these by the factor of the third."""
+"""The price scales of a byte and a joule.  A price is its scale times (`PRICE_RANGE` ** d - 1), for a relative debt d in 0..1."""
 AIMED_MISSES = 0.5
 """A device aims at this share of the allowed misses, because they come in bursts."""
 MOST_MISSES, MISS_RANGE = 20.0, 100.0
-"""With a debt of so many misses, a miss counts so many times."""
+"""`MOST_MISSES` is the largest debt, in misses.  At that debt, a miss costs `MISS_RANGE` times its usual cost."""
 HIGH_DEBT = 0.9
-"""From this share of the most debt, a goal is at risk."""
+"""A goal is at risk once its debt reaches this share of the maximum."""
 PACKET_FACTOR, MESSAGE_BYTES, HEARTBEAT_BYTES = 1.08, 300.0, 1300.0
 """The modelled traffic: a factor for the packet headers of a payload, the further bytes of its message, and a ping with its answer."""
 CONTROL_SHARE = 0.025
@@ -44,7 +51,7 @@ class Window:
 
     total: float = 0.0
     slots: Annotated[list[float], NUM_SLOTS + 2] = field(default_factory=lambda: [0.0] * (NUM_SLOTS + 2))
-    """The newest first.  The oldest fades while the newest fills."""
+    """The sum in each slot, newest first.  The oldest slot fades while the newest fills."""
 
 
 @dataclass(slots=True)
@@ -66,18 +73,18 @@ class Accounts:
     slot_left: float = 1.0
     """The share of the newest slot that is still to come."""
     in_time: float = 0.0
-    """The goal; 0 for none."""
+    """The share of requests that should meet their deadline; 0 for no such goal."""
     miss_debt: float = MOST_MISSES / 2
     requests: Window = field(default_factory=Window)
     misses: Window = field(default_factory=Window)
     dear_misses: Window = field(default_factory=Window)
-    """Those that came although their price was about the highest."""
+    """The misses that occurred although the price of a miss was near its maximum."""
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
-    """Give the accounts these goals, and return them.  Only another period begins them anew."""
+    """Set the goals of the accounts, and return the accounts.  They are restarted only if the length of the period changes."""
     if goals.period_s != accounts.period_s:
         restart(accounts)
     accounts.period_s = goals.period_s
@@ -168,14 +175,14 @@ def measure_reserve(budget: Budget) -> float:
 
 
 def measure_debt(budget: Budget) -> float:
-    """From 0 for no price to 1 for the highest."""
+    """The relative debt of a budget, which sets its price: 0 for no price, 1 for the highest."""
     if not budget.limit:
         return 0.0
     return min(max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0)
 
 
 def is_used_up(budget: Budget) -> bool:
-    """Whether spending must wait."""
+    """Whether the budget has a limit and no reserve is left, so that spending must wait."""
     return budget.limit > 0 and measure_reserve(budget) == 0
 
 
@@ -189,7 +196,7 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
 
 
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
-    """The time in which one kind of control messages earns these bytes; 0 without a budget."""
+    """The time in which one kind of control message may send `num_bytes`, given its share of the traffic budget; 0 without a budget."""
     limit = accounts.traffic.limit
     if limit:
         return num_bytes * accounts.period_s / (CONTROL_SHARE * limit)
@@ -197,7 +204,7 @@ def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
 
 
 def view_goals(accounts: Accounts) -> list[GoalView]:
-    """How the device stands with each goal that has a price."""
+    """The state of each of the device's goals that has a price."""
     per_miss, per_byte, per_joule = map(float, compute_prices(accounts))
     views = []
     if accounts.in_time:

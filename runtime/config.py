@@ -44,7 +44,7 @@ def _without_retired(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_retired(key: str, value: object) -> bool:
-    """Whether earlier versions wrote this into the scenario of every run, for a feature that was off and is gone."""
+    """Whether this is the key of a removed feature, turned off. Earlier versions wrote such keys into the scenario of every run."""
     if key in ("transfer", "subjects", "root_fraction"):
         return not value
     if key == "neighbour" and isinstance(value, dict):
@@ -185,7 +185,7 @@ def _value_given(message: str, data: Any) -> str:
 
 
 def _allowed(message: str, kind: Any) -> str:
-    """The keys or values that are allowed where a key is unknown or missing, or a value is none of those listed."""
+    """For an error about an unknown or missing key or an invalid value, a hint that lists the allowed keys or values; else empty."""
     if not any(words in message for words in ("unknown field", "missing required field", "Invalid enum value", "Invalid value")):
         return ""
     place = message.rsplit("- at `$", 1)[1].rstrip("`") if "- at `$" in message else ""

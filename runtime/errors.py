@@ -123,19 +123,19 @@ class OtherVersion(MalformedMessage):
     """This process and a peer do not understand each other. The message says which of them to upgrade."""
 
     def __init__(self, detail: str, *, is_older: bool) -> None:
-        """`is_older`: whether the peer is."""
+        """`is_older`: whether the peer runs the older version."""
         self.detail = detail
         self.is_older = is_older
         super().__init__(self.between("the peer", "this host"))
 
     def between(self, peer: str, own: str) -> str:
-        """The sentence with the names of both."""
+        """The error message, with the names of the peer and of this side."""
         if self.is_older:
             return f"upgrade drlctl on {peer}: it runs an older version than {own} ({self.detail})"
         return f"upgrade drlctl on {own}: {peer} runs a newer version than {own} ({self.detail})"
 
     def of(self, peer: str) -> OtherVersion:
-        """The same error of a client, with the name of the peer."""
+        """A copy of this error whose message names the peer."""
         named = OtherVersion(self.detail, is_older=self.is_older)
         named.args = (self.between(peer, "this host"),)
         return named
@@ -182,7 +182,7 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
 
 
 def similar_name(name: str, known: Iterable[str], at_least: float = 0.6) -> str:
-    """The known name that is most like `name`; empty if none has a similarity, 0 to 1, of `at_least`."""
+    """The known name that is most like `name`; empty if none reaches the similarity `at_least`, on a scale from 0 to 1."""
     from difflib import get_close_matches  # errors are rare
 
     return next(iter(get_close_matches(name, list(known), n=1, cutoff=at_least)), "")

@@ -49,14 +49,14 @@ def require(*extras: str) -> None:
 
 
 def missing_extra(what: str, *extras: str) -> MissingExtra:
-    """The error that `what`, such as "building a model", needs these extras."""
+    """Make the error that says that `what`, such as "building a model", needs these extras."""
     return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: {install_command(*extras)}")
 
 
 def install_command(*extras: str) -> str:
     """The shell command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
 
-    It names their packages and not drlctl, which is not on PyPI, and whose source may be gone.
+    The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its source may be gone.
     """
     python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
     if find_spec("pip"):

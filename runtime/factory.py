@@ -54,7 +54,7 @@ def _import_file(path: Path) -> ModuleType:
 def import_from_here(*, last: bool = False) -> None:
     """Make factories in the current folder importable, as `python -m` does; an installed command does not.
 
-    `last`: behind all other folders, so that no file here replaces an installed module.
+    `last`: search this folder after all others, so that no file in it shadows an installed module.
     """
     here = str(Path.cwd())
     if here not in sys.path:

@@ -161,7 +161,7 @@ def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] 
 
 
 def spare_of(path: Path) -> Path:
-    """The second copy of a file that a machine needs for its start."""
+    """The path of a file's spare copy. Files that a machine needs for its start have one."""
     return path.with_suffix(".spare")
 
 

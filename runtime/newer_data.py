@@ -1,4 +1,4 @@
-"""Signs that a newer version of drlctl has written a file or a message. Versions only add to them, so what is unknown is newer."""
+"""Detect that a newer drlctl has written a file or a message. Versions only add to the formats, so anything unknown is newer."""
 
 from __future__ import annotations
 
@@ -37,5 +37,5 @@ def unknown_fields(value: object, written: object, skipped: Collection[str] = ()
 
 
 def newer_file_text(origin: object, sign: str) -> str:
-    """The message about a file that only a newer drlctl can use. `sign`: what shows that."""
+    """The error message about a file that only a newer drlctl can use. `sign`: the evidence that a newer version made it."""
     return f"{UPGRADE} on this host: {origin} was made by a newer version ({sign[:200]})"

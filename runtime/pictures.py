@@ -32,7 +32,7 @@ FORMATS = ("AVIF", "BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 MAX_PIXELS = 64_000_000
 """Larger pictures are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
 MAX_SIDE = 65_535
-"""As in the JPEG format.  Pillow needs memory for each row, however short it is."""
+"""Largest side in pixels, which is the limit of the JPEG format.  Pillow needs memory for each row, however short it is."""
 Buffer = bytes | memoryview
 """The content of a file."""
 
@@ -86,7 +86,7 @@ def find_all_pictures(folder: Path) -> list[Path]:
 
 
 MAX_MEAN_OR_STD = 4
-"""Relative to the value of white.  A true mean or deviation is below 1, and one that is meant for 0..255 is mostly above 50."""
+"""Largest mean or std, relative to the value of white.  A correct one is below 1, and one meant for 0..255 is mostly above 50."""
 
 
 class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,7 +98,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
     resize: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIDE)] = 0
     """Length of the shorter side before a crop.  0, or too short: the least that covers the input."""
     rounding: Literal["even", "down"] = "even"
-    """Of a crop's offset if the rest is odd: to the even number as in torchvision and timm, or down as in transformers."""
+    """How a crop's offset is rounded if the excess is odd: to the even number as in torchvision and timm, or down as in transformers."""
     padding: Annotated[int, msgspec.Meta(ge=0, le=255)] = 114
     """Grey level of the padding.  Source: the letterbox of Ultralytics and of YOLOX."""
     interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv", "draft"] = "bilinear"
@@ -108,7 +108,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
     scale: float = 1 / 255
     """The network gets (level * scale - mean) / std, for levels of 0 to 255."""
     mean: tuple[float, ...] = (0.0,)
-    """Of each channel in the network's order, or one for all."""
+    """Mean of each channel in the network's order, or one mean for all channels."""
     std: tuple[float, ...] = (1.0,)
 
     def __post_init__(self) -> None:
@@ -121,7 +121,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def resampling(self) -> Image.Resampling:
-        """Pillow's filter, or its nearest one."""
+        """The Pillow filter for `interpolation`; bilinear for `opencv` and `draft`."""
         return Image.Resampling[self.interpolation.replace("draft", "bilinear").replace("opencv", "bilinear").upper()]
 
     def check_normalisation(self, channels: int) -> None:
@@ -163,7 +163,7 @@ class Frame(NamedTuple):
     spec: PictureSpec = PictureSpec()
 
     def place(self, width: int, height: int) -> Placement:
-        """Where a picture of this size comes to lie."""
+        """The size and position in the frame that a picture of this size gets."""
         scales = self.width / width, self.height / height
         if self.spec.fit == "stretch":
             return Placement(self.width, self.height)
@@ -183,7 +183,7 @@ class Frame(NamedTuple):
         return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
 
     def to_picture(self, corners: np.ndarray, width: int, height: int, *, clip: bool = True) -> np.ndarray:
-        """Corners x1, y1, x2, y2 in the frame, [N, 4] -> the same in the picture of this size."""
+        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of a picture of this size."""
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
         moved: np.ndarray = (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
@@ -270,7 +270,7 @@ class PictureHeader(NamedTuple):
     """What a picture file says about itself."""
 
     width: int
-    """Of the upright picture."""
+    """Width of the picture after it is turned upright."""
     height: int
     is_animated: bool
     """Whether it has further frames or pages, which are not read."""
@@ -330,7 +330,7 @@ def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
 
 
 def read_file(file: Path) -> np.ndarray:
-    """The content of a picture file, as requests send it: uint8 [number of bytes].  Raises InvalidPicture if its header is that of none."""
+    """The content of a picture file, as requests send it: uint8 [number of bytes].  Raises InvalidPicture for an invalid header."""
     with _opened(file):
         return np.fromfile(file, dtype=np.uint8)
 

@@ -16,7 +16,8 @@ def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
 def choice(decision: Decision, tiers: str) -> str:
     """What the device sends, and where to: `webp1 to edge`, or `input to cloud` for the input as it is.
 
-    It is `device only` if the device sends nothing, and `inner cut` if it computes a part of the network.  `tiers`: see `placement`.
+    It is `device only` if the device sends nothing, and `inner cut` if it computes a part of the network.
+    `tiers`: the tiers that run stages, like `device+edge`.
     """
     first = tiers.partition("+")[0]
     if first != "device":

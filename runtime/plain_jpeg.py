@@ -1,4 +1,4 @@
-"""JPEG files in colour without metadata, as cameras' streams and OpenCV write them.
+"""Fast decoding of plain JPEG files: in colour and without metadata, as cameras' streams and OpenCV write them.
 
 Pillow parses a header in Python, which takes 0.25 ms after a network has emptied the caches.  A request needs the header twice, so these
 files go straight to Pillow's decoder.  Source of the format: ITU-T T.81, annex B.
@@ -21,7 +21,7 @@ _FRAME = struct.Struct(">BHHB")
 
 
 def plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
-    """Width and height of such a file; None for any other content."""
+    """Width and height of a colour JPEG file without metadata; None for any other content."""
     if data[:2] != b"\xff\xd8":
         return None
     size = None

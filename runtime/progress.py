@@ -13,5 +13,5 @@ def silent(step: str, share: float) -> None:
 
 
 def between(progress: Progress, start: float, stop: float) -> Progress:
-    """The progress of a part that goes from the share `start` to the share `stop` of the whole."""
+    """A progress callback for one part of an operation.  It maps the part's progress to the range `start` to `stop` of the whole."""
     return lambda step, share: progress(step, start + share * (stop - start))

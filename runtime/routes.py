@@ -28,7 +28,7 @@ SMOOTHING = 0.1
 OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
 """Constants of the rule `price`, from simulated fleets of 4 to 64 devices. Other values near them changed the cost by less than 2 %."""
 MOST_CLOUD_SHARE = 0.5
-"""The edge always counts for half, so that a device that has used only the cloud finds a good edge again."""
+"""Cap on the cloud's weight in a route's price, so that a device that has used only the cloud still finds a good edge again."""
 
 
 @dataclass(slots=True)
@@ -36,11 +36,11 @@ class Leg:
     """A link and the server at its end."""
 
     queue_s: float = 0.0
-    """Until the link has sent what is waiting for it."""
+    """Seconds until the link has sent the data that is waiting for it."""
     rate_bytes_per_s: float = 1e12
     delay_s: float = 0.0
     backlog_s: float = 0.0
-    """Of the server."""
+    """Backlog of the server."""
     time_factor: float = 1.0
     """Computations take this many times as long there as on the usual machine of its tier."""
 
@@ -51,12 +51,12 @@ class Route:
 
     edge: Leg = field(default_factory=Leg)
     cloud: Leg = field(default_factory=Leg)
-    """Without a backlog. All routes have the same cloud, so a rule would only pick the lowest of several old reports."""
+    """The leg from edge to cloud. It has no backlog: all routes share the cloud, so a rule would only pick the lowest stale report."""
     reaches_cloud: bool = False
     is_direct: bool = False
     """Whether the server of `edge` is the cloud."""
     cores: float = 1.0
-    """Of the edge, times its gain from batches."""
+    """Cores of the edge, multiplied by its throughput gain from batches."""
     num_own: int = 0
     """Unfinished requests of this device."""
     edge_jobs: float = 0.0
@@ -67,30 +67,30 @@ class Route:
 
 @dataclass(slots=True)
 class UsualRequest:
-    """Moving averages of the device's requests that left it."""
+    """Moving averages over the requests that the device has offloaded."""
 
     uplink_bytes: float
     edge_s: float
-    """Of those that the edge computes, on the usual machine."""
+    """Mean seconds of computation on the usual edge machine, over the requests that the edge computes."""
     wan_bytes: float = 0.0
-    """Of those that the cloud computes, like the next."""
+    """Mean bytes sent to the cloud, over the requests that the cloud computes."""
     cloud_s: float = 0.0
     cloud_share: float = 0.0
 
 
 @dataclass(slots=True)
 class Router:
-    """The rule of one device, and its memory."""
+    """The routing rule of one device, and its state."""
 
     rule: int
     """Index into ROUTINGS."""
     salt: int
     """Determines its random choices."""
     num_devices: int
-    """That share the edges."""
+    """Number of devices that share the edges."""
     usual: UsualRequest
     turn: int = 0
-    """Choices so far."""
+    """Number of routes chosen so far."""
     crowd: float = 0.0
     """Moving average of the jobs of other devices on the edges that it has chosen."""
 
@@ -131,7 +131,7 @@ def new_router(routing: Routing, device: str, num_devices: int, deadline_s: floa
 
 
 def note_request(usual: UsualRequest, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
-    """A decision sends a request to an edge."""
+    """Update the moving averages with a request that a decision sends to an edge."""
     usual.uplink_bytes = _smoothed(usual.uplink_bytes, uplink_bytes)
     usual.edge_s = _smoothed(usual.edge_s, edge_s)
     usual.wan_bytes = _smoothed(usual.wan_bytes, wan_bytes)
@@ -152,7 +152,7 @@ def _smoothed(mean: float, value: float) -> float:
 
 
 def score(router: Router, route: Route, index: int, num_routes: int) -> float:
-    """The rule takes the route with the least score, and the first of equal ones. `index`: among the `num_routes` that work now."""
+    """A route's score. The rule takes the lowest, and the first of equal ones. `index`: its place among the `num_routes` usable routes."""
     age = route.last_turn / (router.turn + 1)
     if router.rule == ROUND_ROBIN:
         return age
@@ -168,7 +168,7 @@ def score(router: Router, route: Route, index: int, num_routes: int) -> float:
 
 
 def _answer_s(route: Route, usual: UsualRequest) -> float:
-    """Until the edge's answer to a usual request is back."""
+    """Seconds until the edge's answer to a usual request is back."""
     return finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
 
 

@@ -92,17 +92,17 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return self.providers or ((CPU,) if self.emulated else ())
 
     def cores_on(self, host_cores: int) -> int:
-        """The number of workers on a host with so many usable cores."""
+        """The number of workers on a host with `host_cores` usable cores."""
         return self.cores or (1 if self.emulated else host_cores)
 
     def threads_on(self, host_cores: int) -> int:
-        """The most threads for one request there."""
+        """The most threads for one request on a host with `host_cores` usable cores."""
         if self.emulated:
             return 1
         return min(self.threads, self.cores_on(host_cores), host_cores)
 
     def slowdown_for(self, full_model_reference_s: float) -> float:
-        """The factor in force for a model whose full fp32 form takes the host this long; never below 1."""
+        """The effective slowdown, at least 1, for a model whose full fp32 form takes `full_model_reference_s` on the host."""
         if self.full_model_s is None:
             wanted = self.slowdown
         else:
@@ -110,7 +110,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return max(1.0, wanted)
 
     def full_model_s_for(self, full_model_reference_s: float) -> float:
-        """Time that this model takes here, in its full fp32 form."""
+        """Seconds of a model's full fp32 form on this tier, given its time on the host."""
         if self.full_model_s is None:
             return full_model_reference_s * self.slowdown
         return max(self.full_model_s, full_model_reference_s)
@@ -140,7 +140,7 @@ class NodeGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Equal nodes, and how they differ from the usual machine of their tier."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
-    """Their number. The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on."""
+    """Number of nodes in the group. The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on."""
     time_factor: Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)] = 1.0
     """Computations take this many times as long as on the usual machine. Live, that is emulated."""
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
@@ -156,7 +156,7 @@ class DeviceGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     uplink: LinkConfig | None = None
     """Their uplink. Default: `[topology.uplink]`."""
     per_cell: AtLeastOne = 1
-    """So many of them share one uplink, with its rate and its queue. Only the simulators model that."""
+    """Number of devices that share one uplink, with its rate and its queue. Only the simulators model that."""
     edges: tuple[str, ...] = ()
     """Names of the edges that they reach. Default: all."""
 
@@ -174,7 +174,7 @@ class NamedLink(NamedTuple):
     """A link of the topology."""
 
     name: str
-    """It determines the link's traces. Connections with the same name share the link."""
+    """Name of the link, which determines its traces. Connections with the same name share the link."""
     config: LinkConfig
 
 
@@ -308,7 +308,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return {node_name(name, index): group for name, group in self.edges.items() for index in range(group.count)}
 
     def group(self, tier: Tier, name: str) -> NodeGroup:
-        """How a node differs from the usual machine. One that the topology does not name differs in nothing."""
+        """The group that says how a node differs from the usual machine; a default group if the topology does not name the node."""
         if tier == "device":
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
         if tier == "edge":
@@ -355,7 +355,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return {key: link for key, link in links.items() if link is not None}
 
     def with_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
-        """The same with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
+        """A copy with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
         replace = msgspec.structs.replace
 
         def changed(holder: object, *kinds: str) -> dict[str, LinkConfig]:
@@ -370,7 +370,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         )
 
     def usual_nodes(self) -> Topology:
-        """The same with one usual device and one usual edge."""
+        """A copy with only one usual device and one usual edge."""
         return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
 
     # ------------------------------------------------------------ all nodes
@@ -388,7 +388,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud)
 
     def without_sharing(self) -> Topology:
-        """The same with one tenant and no batches on every tier."""
+        """A copy with one tenant and no batches on every tier."""
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), tenancy=ONE_TENANT, batching=NO_BATCHING) for name in TIERS)
         return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud)
 
@@ -397,7 +397,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return (self.device, self.edge, self.cloud)[TIERS.index(tier)]
 
     def emulation_notice(self) -> list[str]:
-        """What of this topology is emulated, one sentence each; empty when all of it is real."""
+        """One sentence for each emulated or modelled part of this topology; empty if all of it is real."""
         if self.stretch != 1:
             lines = [f"all times are {self.stretch:g} times as long as in the described system"]
         else:

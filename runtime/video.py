@@ -34,12 +34,12 @@ SUFFIXES = frozenset({
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
-"""The pauses between attempts to open it again double from the first to the longest."""
+"""The pause between attempts to reopen a lost source starts at the first value, and doubles up to the second."""
 TRIAL_S, RECORDED_S, TRIAL_BYTES = 1.0, 20.0, 64 << 20
-"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or brings this much video."""
+"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or delivers more than RECORDED_S of video or TRIAL_BYTES."""
 
 _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
-"""FFmpeg's names.  Playlists are left out, because they can name any other file."""
+"""FFmpeg's names of the allowed file formats.  Playlists are left out, because they can name any other file."""
 _NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
 _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
 """HOST or HOST:PORT."""
@@ -49,7 +49,7 @@ class VideoFrame(NamedTuple):
     """One upright picture of a video."""
 
     number: int
-    """From 0.  Frames that were dropped have numbers too."""
+    """Number of the frame, from 0.  Dropped frames are counted too."""
     at_s: float
     """Time since the start of the file, or since the first frame of a live source."""
     pixels: np.ndarray
@@ -64,7 +64,10 @@ def is_video(source: str) -> bool:
 
 
 def without_password(source: str) -> str:
-    """The source for messages.  Of an address only host and port are left, because cameras take passwords in paths and queries too."""
+    """Return the source in a form that is safe to log.
+
+    An address keeps only its scheme, host and port, because cameras also take passwords in paths and queries.
+    """
     if not _is_stream(source):
         return source
     scheme, _, rest = source.partition("://")
@@ -110,7 +113,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
 def follow_frames(source: str, is_live: bool | None = None) -> Generator[VideoFrame]:
     """Every frame of a recording once, or the newest frames of a live source without end.
 
-    `is_live`: None to find that out.  A live source that is lost is opened again.
+    If `is_live` is None, it is detected from the source.  A live source that is lost is opened again.
     Raises like `read_frames`; for a live source, only before its first frame.
     """
     frames = read_frames(source)
@@ -157,7 +160,7 @@ def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) ->
 
 
 def _reconnecting(source: str, frames: Generator[VideoFrame], stopping: threading.Event) -> Generator[VideoFrame]:
-    """The frames after the first, and those of further connections, with numbers and times that go on."""
+    """Yield the frames after the first, and reconnect whenever the source is lost.  Numbers and times continue across connections."""
     details = {"source": without_password(source)}
     number = 1
     first_s = time.monotonic()
@@ -201,7 +204,7 @@ def _show(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
 
 
 def _open(source: str, stack: ExitStack) -> InputContainer:
-    """Raises FFmpeg's errors.  RTSP goes over TCP, because lost packets of UDP smear the picture.
+    """Open the source.  Raises FFmpeg's errors.  RTSP goes over TCP, because lost UDP packets smear the picture.
 
     An MP4 file is downloaded first if there is room.  Its index may be at its end, and not every server can go back from there.
     """

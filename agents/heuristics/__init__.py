@@ -22,7 +22,7 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
-"""Makes a policy from the cost models of all valid decisions, and of the catalogue, the learned policy's candidates."""
+"""Makes a policy from two cost models: one of all valid decisions, and one of the catalogue (the learned policy's candidates)."""
 
 HEURISTICS: dict[str, HeuristicFactory] = {
     "bandwidth-threshold": lambda _, catalogue: BandwidthThreshold(catalogue),

@@ -9,7 +9,7 @@ Both keep a linear estimate x'theta with its uncertainty, sqrt(x' A^-1 x), and p
 
 Sources: Li, Chu, Langford, Schapire, "A contextual-bandit approach to personalized news article recommendation", WWW 2010 (LinUCB);
 Zhang, Chen, Xu, "Autodidactic Neurosurgeon" (ANS), WWW 2021 (muLinUCB).  ANS describes the part after the cut by its operations, here it
-is described by its edge seconds, number of stages and bytes.  ANS explores less on important frames of a video; here no request is one.
+is described by its edge seconds, number of stages and bytes.  ANS explores less on key frames of a video; here no request is a key frame.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LinearEstimate:
 
 
 class Bandit:
-    """What both bandits share: they remember the context of each request until its outcome."""
+    """Base of both bandits.  It remembers the context of each request until its outcome arrives."""
 
     def __init__(self, name: str, cost_model: CostModel, size: int, ridge: float) -> None:
         self.name = name
@@ -68,7 +68,7 @@ class Bandit:
         """Request id -> index of the decision, its context, and the known part of its value."""
 
     def take(self, observation: Observation, values: FloatArray, allowed: FloatArray, xs: FloatArray, known: FloatArray) -> Decision:
-        """The allowed decision with the least of `values` [D], whose context is remembered."""
+        """Choose the allowed decision with the least of `values` [D], and remember its context."""
         best = int(np.where(allowed, values, np.inf).argmin())
         if not (allowed[best] and np.isfinite(values[best])):
             raise NoDecision(f"{self.name} has no allowed decision for request {observation.request_id}")
@@ -77,7 +77,7 @@ class Bandit:
 
 
 class LinUCB(Bandit):
-    """Corrects the predicted cost in the queue price."""
+    """LinUCB that learns a correction to the queue price's predicted cost."""
 
     ALPHA = 0.02
     RIDGE = 100.0
@@ -107,7 +107,7 @@ class LinUCB(Bandit):
 
 
 class MuLinUCB(Bandit):
-    """Learns the delay after the device, in units of the deadline."""
+    """muLinUCB, which learns the part of the latency that is spent outside the device, in units of the deadline."""
 
     NOISE = 0.05
     DELTA = 0.1

@@ -18,7 +18,7 @@ RATES_BYTES_PER_S = np.geomspace(1e3, 1e9, 601)
 
 
 class BandwidthThreshold(Rule):
-    """Two decisions and a threshold."""
+    """Chooses between one decision on the device and one on the edge, by the uplink's rate."""
 
     def __init__(self, catalogue: CostModel) -> None:
         device = catalogue.restrict(select(catalogue, lambda d, end: d.cuts[0] == end, "bandwidth-threshold (the device alone)"))
@@ -32,7 +32,7 @@ class BandwidthThreshold(Rule):
         super().__init__("bandwidth-threshold", catalogue.restrict(chosen))
 
     def values(self, raw: RawState) -> FloatArray:
-        """[2, N] 0 for the decision of the rate, 1 for the other one."""
+        """[2, N] 0 for the decision that the uplink's rate selects, 1 for the other one."""
         fast = raw.uplink_rate_bytes_per_s >= self.threshold_bytes_per_s
         return np.stack([fast, ~fast]).astype(np.float64)
 

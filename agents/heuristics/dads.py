@@ -21,7 +21,7 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 
 
 class Dads(Rule):
-    """Both modes of the paper."""
+    """DADS with its modes for light and for heavy load."""
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1

@@ -40,7 +40,7 @@ class Edgent(Rule):
 
 
 class EdgentExtended(Rule):
-    """The same rule over all candidates, with the expected error in place of the exit's depth."""
+    """Edgent's rule over all candidates, with the expected error in place of the exit's depth."""
 
     def __init__(self, catalogue: CostModel) -> None:
         super().__init__("edgent-extended", catalogue)
@@ -52,5 +52,5 @@ class EdgentExtended(Rule):
 
 
 def in_time_first(latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray) -> FloatArray:
-    """Values [D, N] that order decisions in time by `penalty` [D, 1] <= 100, then by latency, and put late ones behind, by latency."""
+    """Values [D, N] that rank decisions: those in time by `penalty` [D, 1] <= 100 and then latency, followed by late ones by latency."""
     return latency_s + MAX_SECONDS * np.where(latency_s <= deadline_s, penalty, 1000.0)

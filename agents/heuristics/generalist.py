@@ -1,4 +1,4 @@
-"""The generalist: a learned policy that decides where nobody has trained one.
+"""The generalist: a pretrained policy for scenarios that have no policy of their own.
 
 It was trained in random worlds by `python -m benchmarks.train_generalist`, and its weights are installed
 with drlctl.
@@ -44,7 +44,7 @@ def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
 
 
 def make_generalist(catalogue: CostModel) -> BundlePolicy:
-    """The policy of that bundle, without the factors that were tuned for a scenario."""
+    """The generalist as a policy for this catalogue, without the factors that were tuned for a scenario."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
     return BundlePolicy(build_generalist(untuned(catalogue), provenance), "generalist")
 

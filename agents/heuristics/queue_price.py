@@ -32,7 +32,7 @@ from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
 
 
 class QueuePrice(Rule):
-    """Uses the cost model's `queue_factors` and `fleet_factors`."""
+    """The queue-price rule, with the cost model's `queue_factors` and `fleet_factors`."""
 
     def __init__(self, catalogue: CostModel, name: str = "queue-price") -> None:
         super().__init__(name, catalogue)
@@ -44,5 +44,5 @@ class QueuePrice(Rule):
 
 
 def untuned(cost_model: CostModel) -> CostModel:
-    """The cost model with the usual factors."""
+    """The cost model with the default queue factors, no fleet factors, and overload relief switched on."""
     return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None, relieves_overload=True)

@@ -21,7 +21,7 @@ _RATES = [ROW[f"{link}_rate_bytes_per_s"] for link in ("uplink", "wan")]
 
 
 class RecedingHorizon(Rule):
-    """Plans in which greedy decides all requests but the first."""
+    """Scores each candidate by a plan that starts with it, and in which the greedy rule decides the later requests."""
 
     def __init__(self, catalogue: CostModel) -> None:
         super().__init__("receding-horizon", catalogue)

@@ -63,7 +63,7 @@ class Cuts:
         return self.device_s * device, self.edge_s * edge
 
     def sending_s(self, raw: RawState) -> FloatArray:
-        """[D, N] time to send each decision's data at the uplink's estimated rate; of a picture file, those of its own size."""
+        """[D, N] time to send each decision's data at the uplink's estimated rate.  A picture file counts with its actual size."""
         input_bytes = raw.input_bytes
         if input_bytes is None:
             more = 0.0

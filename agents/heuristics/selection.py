@@ -1,4 +1,4 @@
-"""Helpers of the heuristics: select decisions from a cost model, and always take one of them."""
+"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with one fixed decision."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from drlctl.runtime.transport.codecs import is_for_pictures
 FULL_VARIANT = "fp32"
 """The only variant that the published heuristics and the static policies use."""
 MAX_ACCURACY_LOSS = 0.01
-"""They send a picture only in formats that reduce the accuracy by at most this."""
+"""The published heuristics and the static policies send a picture only in formats that reduce the accuracy by at most this."""
 
 
 class Static:
@@ -65,7 +65,7 @@ def device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> Co
 
 
 def accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
-    """The same decision with every format for the picture that costs at most MAX_ACCURACY_LOSS, the picture as it is included.
+    """The decision `plain` in each picture format that loses at most MAX_ACCURACY_LOSS of accuracy, including the unchanged picture.
 
     The published heuristics have no codecs.  Without this choice they would send much more than a learned policy.
     """

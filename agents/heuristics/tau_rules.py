@@ -23,7 +23,7 @@ class TauControl(NamedTuple):
 
     spec: TauSpec
     rule: TauRule | None = None
-    """It decides the taus after the first round; None if the server or the policy for requests does."""
+    """The rule that decides tau after the first round; None if the server or the policy for requests decides it."""
 
     def __str__(self) -> str:
         spec = self.spec
@@ -53,7 +53,7 @@ class DecreasingTau:
         self._num_rounds, self._waited_s = np.zeros((2, 1))
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """See TauRule.  Rounds that pass without an observation count as long as the last one."""
+        """The next tau of each of N episodes, [N].  Rounds that pass without an observation are assumed as long as the last one."""
         assert raw.job is not None, "a rule for tau needs a training job"
         num_rounds, last_round_s, loss = (raw.job[JOB_ROW[name]] for name in ("num_rounds", "last_round_s", "loss"))
         waited_s = self._waited_s + (num_rounds - self._num_rounds) * last_round_s
@@ -83,7 +83,7 @@ class ThresholdTau(NamedTuple):
         """Does nothing, because the rule has no memory."""
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """See TauRule."""
+        """The next tau of each of N episodes, [N], by its request rate and uplink rate."""
         case = 2 * (raw.arrival_rate_per_s > self.busy_per_s) + (raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s)
         taus: NDArray[np.int64] = np.array(self.taus)[case]
         return taus

@@ -11,7 +11,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import FleetFactors, QueueFactors
 
 TUNED_NAMES = ("best-fixed", "queue-price-tuned")
-"""Those of agents/tuning/rules.py."""
+"""Names of the rules that agents/tuning/rules.py tunes."""
 
 
 def format_tuned(rule: BatchPolicy) -> str:
@@ -23,7 +23,7 @@ def format_tuned(rule: BatchPolicy) -> str:
 
 
 def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchPolicy:
-    """The rule of such a text.  Raises InvalidDecision if its decision is not allowed, and MsgspecError for invalid factors."""
+    """The rule in a text from `format_tuned`.  Raises InvalidDecision if its decision is not allowed, MsgspecError for invalid factors."""
     name, _, constants = text.partition(" ")
     if name == "best-fixed":
         return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])

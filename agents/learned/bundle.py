@@ -38,12 +38,12 @@ MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 BUNDLE_SCHEMA = 3
 VARIED = ", varied"
-"""End of the names of the scores on episodes with other links and loads."""
+"""Suffix of the names of scores that were measured on episodes with varied links and loads."""
 TAU_PREFIX = "tau_"
 _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 32 << 20
-"""With the manifest, that fits into one message."""
+"""Weights of this size and the manifest fit into one message together."""
 OLDER_FEATURES = re.compile(r"[12](\+loading)?(\+job)?|[0-9a-f]{16}")
 """The names of earlier versions of the features."""
 
@@ -105,7 +105,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     arrays: dict[str, Float32]
     """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     files: BundleFiles | None = None
-    """As they were read or written; None for a bundle that has been neither."""
+    """The files as they were read or written; None if the bundle was neither read nor written."""
 
     @property
     def is_rule(self) -> bool:
@@ -260,7 +260,7 @@ def read_bundle(path: Path) -> BundleFiles:
 
 
 def open_bundle(files: BundleFiles, path: Path) -> Bundle:
-    """Verify the files of a bundle, which errors call `path`.  Raises InvalidBundle."""
+    """Verify the files of a bundle.  `path` names the bundle in error messages.  Raises InvalidBundle."""
     if len(files.manifest) > MAX_MANIFEST_BYTES:
         raise InvalidBundle(f"{path / MANIFEST_NAME} has {len(files.manifest)} bytes, at most {MAX_MANIFEST_BYTES} are allowed")
     manifest, written = _decode_manifest(files.manifest, path)

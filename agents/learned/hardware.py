@@ -9,16 +9,16 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Machine, Profile
 
 NOTABLE_RATIO = 1.5
-"""Ratio of two speeds from which they count as different.  Repeated measurements on a shared host differ by less."""
+"""Two speeds count as different if their ratio is above this.  Repeated measurements on a shared host differ by less."""
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
-    """A link as the simulator has it."""
+    """The rate and delay of a link in the simulator."""
 
     rate_bytes_per_s: float
-    """Median rate away from the device."""
+    """Median rate in the direction away from the device."""
     delay_s: float
-    """One way."""
+    """One-way delay."""
     emulated: bool
     """Whether the figures are the scenario's; else they were measured."""
 

@@ -50,7 +50,7 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Weights(NamedTuple):
-    """A scorer as data."""
+    """The shape and the tensors of a candidate scorer."""
 
     shape: NetworkShape
     arrays: Mapping[str, Float32]

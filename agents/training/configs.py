@@ -60,7 +60,7 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     network: NetworkConfig = NetworkConfig()
     reward_scale: Positive = 0.1
-    """It keeps misses within the quadratic part of the Huber loss.  The linear part would ignore rare ones, as a median does."""
+    """Factor on all rewards.  It keeps misses in the quadratic part of the Huber loss, whose linear part would ignore rare ones."""
     shaping: bool = True
     learning_rate: Positive = 1e-3
     final_learning_rate_fraction: Fraction = 0.1
@@ -68,7 +68,7 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     learning_starts: AtLeastOne = 2_000
     batch_size: AtLeastOne = 256
     gradient_steps: AtLeastOne = 2
-    """Per step of the vector environment."""
+    """Gradient steps per step of the vector environment."""
     gamma: Discount = 0.97
     target_update_interval: AtLeastOne = 4_000
     exploration_sharpness: Positive = 10.0

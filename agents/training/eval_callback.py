@@ -36,7 +36,7 @@ class TrainingPhase(NamedTuple):
 
 class _Episodes(NamedTuple):
     suffix: str
-    """Of the names of its scores."""
+    """Suffix of the names of the scores on these episodes."""
     held_out: HeldOut
     share: float
 
@@ -44,7 +44,7 @@ class _Episodes(NamedTuple):
 class EvalCallback(BaseCallback):
     """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule.
 
-    Episodes of the scenario and varied ones count as in the training, each relative to the rule's cost.  A network must also clearly
+    Episodes of the scenario and varied ones are weighted as in training, each relative to the rule's cost.  A network must also clearly
     beat the rule in the scenario alone, because a gain on varied links can hide a loss there.
     """
 
@@ -57,7 +57,7 @@ class EvalCallback(BaseCallback):
         num_evaluations: int,
         progress: Progress,
     ) -> None:
-        """`manifest.scores` are those of the reference policies."""
+        """`manifest.scores` holds the scores of the reference policies."""
         super().__init__()
         self._manifest = manifest
         self._folder = folder
@@ -90,7 +90,7 @@ class EvalCallback(BaseCallback):
         self._due = [due for due in self._due if due > timesteps]
 
     def load(self) -> Bundle:
-        """Make the run folder's bundle the best.  Raises as `resume`."""
+        """Load the run folder's bundle as `best`.  Raises InvalidBundle if it is corrupt, or for another catalogue, version or taus."""
         self.best = self._folder.load_bundle()
         self.best.check_version(self._manifest.cost_model.model_version)
         self.best.check_catalogue(self._manifest.catalogue_digest)

@@ -21,9 +21,9 @@ from drlctl.envs.features.encoder import PRIOR_INDEX
 STEPS_PER_DEVICE = 24
 """Steps of each device by which the inputs are standardised, and that DQN collects before each update."""
 ENOUGH_ENVS = 32
-"""With fewer environments, Python takes most of the time."""
+"""With fewer environments than this, Python's overhead takes most of the time."""
 MOST_DEVICES_IN_ROLLOUT = 2048
-"""With more devices in all environments together, the policy would be updated too rarely."""
+"""Limit on the devices of all environments together.  With more, the policy would be updated too rarely."""
 
 
 class FleetSize(NamedTuple):
@@ -35,7 +35,7 @@ class FleetSize(NamedTuple):
 
     @property
     def num_envs(self) -> int:
-        """As many as have `num_envs_alone` devices together, or more if Python would otherwise take most of the time."""
+        """Enough environments to hold `num_envs_alone` devices in total, or more if Python's overhead would otherwise dominate."""
         efficient = min(self.num_envs_alone, ENOUGH_ENVS, math.ceil(MOST_DEVICES_IN_ROLLOUT / self.num_devices))
         return max(math.ceil(self.num_envs_alone / self.num_devices), efficient)
 
@@ -79,7 +79,7 @@ def _take_steps(agent: BaseAlgorithm, reward_scale: float) -> tuple[SortedSteps,
 
 
 class FleetPPO(PPO):
-    """PPO on a DeviceSteps."""
+    """PPO for a DeviceSteps environment.  It computes advantages along the steps of each device."""
 
     reward_scale: float = 1.0
 
@@ -92,7 +92,7 @@ class FleetPPO(PPO):
 
 
 class FleetDQN(ExploringDQN):
-    """DQN on a DeviceSteps."""
+    """DQN for a DeviceSteps environment.  A transition leads to the next step of the same device."""
 
     reward_scale: float = 1.0
 
@@ -109,7 +109,7 @@ class FleetDQN(ExploringDQN):
         self._last_obs = new_obs
 
     def _store_complete(self, buffer: ReplayBuffer) -> None:
-        """The buffer takes as many steps at once as there are environments."""
+        """Add the complete steps to the replay buffer, in batches of one step per environment."""
         steps, rewards = _take_steps(self, self.reward_scale)
         observations: Any = {name: np.stack([seen[name] for seen, _ in self._collected]) for name in self._collected[0][0]}
         actions = np.stack([action for _, action in self._collected])

@@ -55,7 +55,7 @@ class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
     learned_cost: float
     """Mean cost per request on the held-out episodes."""
     rule_cost: float
-    """The same for the queue price."""
+    """The queue price's mean cost per request on the same episodes."""
     is_best: bool
     """Whether this network became the bundle."""
 

@@ -46,7 +46,7 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     kappa: float
     """Initial logit for a prior cost of 1.  The untrained policy explores less when kappa is larger."""
     prior_index: int
-    """See NetworkShape."""
+    """Column of the candidates' features that holds the prior cost."""
 
     def shape(self, space: spaces.Dict) -> NetworkShape:
         """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask" [K]}."""
@@ -142,7 +142,7 @@ class CandidateScorer(nn.Module):
         return (second @ self.output.weight[0]).view(first.shape[:2])
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
-        """Take over weights with the names of `arrays()`.  Kappa stays: the scorer ranks as they do, and explores as much as before."""
+        """Load weights named as by `arrays`, but keep kappa.  The scorer then ranks as those weights do, and explores as before."""
         given = {name: torch.tensor(arrays[name]) for name in self.shape.tensor_shapes()}
         values = {
             "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,

@@ -3,7 +3,7 @@
 An episode has many requests and few rounds, and only the last tau that is decided in a round takes effect.  So only those decisions are
 samples.  The advantage of one is
 
-    what the later requests and the job's last loss are worth in this run  -  the same in the other runs of its group
+    the reward of the later requests and of the job's last loss in this run  -  its mean over the runs of the group
 
 in units of the group's standard deviation, because episodes with bad links would otherwise drown the others.  The baseline removes the
 noise of arrivals and links, which a value network cannot know.  So there is no use for one.
@@ -49,7 +49,7 @@ class Decided(NamedTuple):
     request: NDArray[np.int64]
     round: NDArray[np.int64]
     advised_tau: NDArray[np.int64]
-    """What the rule would have chosen."""
+    """The tau that the tuned rule would have chosen."""
 
 
 def group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
@@ -78,7 +78,7 @@ def imitate(policy: ActorCriticPolicy, seen: ObsTensors, taus: Sequence[int], ad
 
 
 class TauPPO(PPO):
-    """Needs an SB3VecEnv of a TauEnv.  Each update follows one episode of all environments."""
+    """PPO for tau.  It needs an SB3VecEnv of a TauEnv, and updates after each episode of all environments."""
 
     _has_imitated_now = False
 

@@ -50,11 +50,11 @@ from drlctl.runtime.progress import Progress, silent
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
 NUM_EVALUATIONS = 10
-"""For one device.  A fleet has fewer, because each takes longer."""
+"""Evaluations during the training for one device.  A fleet has fewer, because each takes longer."""
 TAU_STEPS_FACTOR = 4
-"""Simulated requests for learning tau, for each of the policy for requests: a round has many requests.  1 in the event-driven simulator."""
+"""Steps for learning tau per step of the policy for requests, since a round has many requests.  The event-driven simulator uses 1."""
 NUM_TAU_GROUPS = 16
-"""Most episodes that run together while tau is learned."""
+"""Maximum number of groups, each with its own episode, that run together while tau is learned."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
 
 

@@ -43,7 +43,7 @@ def clairvoyant_actions(
     split: str = "validation",
     num_later: int = NUM_LATER,
 ) -> NDArray[np.int64]:
-    """Its choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
+    """The clairvoyant choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
 
     It does not know which answers will be wrong, only how likely that is.
     `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
@@ -60,7 +60,7 @@ def clairvoyant_actions(
 
 
 def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
-    """Every episode runs in several environments, episode * C + c, which are equal except in rollouts: there the C-th best is tried."""
+    """The clairvoyant choices, [seeds, requests].  Each episode runs in several equal environments, and copy c tries the c-th best."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
     batch = EpisodeBatch(setup, len(episode))

@@ -21,17 +21,17 @@ from drlctl.runtime.messages.goals import Goals, GoalViews
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_REQUESTS = 3000
-"""Of a single device.  Prices need some hundred requests to settle."""
+"""Requests per episode if there is one device.  Prices need some hundred requests to settle."""
 NUM_EPISODES, NUM_EPISODES_SLOW = 24, 2
 FIRST_SEED = 850_000
 
 
 class GoalRun(NamedTuple):
-    """The end of some episodes, each of which was one period."""
+    """The result of simulated episodes, each of which was one period of the goals."""
 
     devices: list[GoalViews]
     latency_s: float
-    """The mean of the answered requests."""
+    """Mean latency of the answered requests."""
     in_time: float
 
 

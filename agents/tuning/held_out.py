@@ -25,7 +25,7 @@ Chooser = Callable[[Features], NDArray[Any]]
 """A policy on batches: features of N requests -> actions [N].  With a training job, actions are [N, 2]: decision, index of tau."""
 
 FIRST_SEED = 900_000
-"""Training may draw the same seeds from all 32-bit numbers, but this is unlikely and harmless."""
+"""Seed of the first held-out episode.  Training may draw the same seeds from all 32-bit numbers, but this is unlikely and harmless."""
 
 
 class HeldOut:
@@ -71,7 +71,7 @@ class HeldOut:
         return self._run(lambda raw: choose(self.encoder.encode(raw)), with_job)
 
     def costs_of(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
-        """The same for a policy whose decisions are among those of the simulator.
+        """Mean cost per request of each episode, [episodes], for a policy whose decisions are among those of the simulator.
 
         Without `tau`, a training job keeps its first tau.  Raises InvalidDecision for other decisions.
         """
@@ -95,7 +95,7 @@ class HeldOut:
         return total
 
     def varied(self) -> HeldOut:
-        """As many other episodes, all with other links and loads than the scenario's."""
+        """The same number of new episodes, all with links and loads that differ from the scenario's."""
         first_seed = int(self._seeds[-1]) + 1
         decisions = self.cost_model.decisions
         return HeldOut(self.scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed, varied_share=1)

@@ -55,12 +55,12 @@ class _Effort(msgspec.Struct, frozen=True):
 
 
 _FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
-"""For the compiled and the event-driven simulator."""
+"""The search's effort in the compiled and in the event-driven simulator."""
 _FLEET_ROUNDS = 5
-"""A fleet has eight factors in place of three."""
+"""Rounds of the search for a fleet, which has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
 _FIRST_MARGIN = 0.3
-"""The usual one is 0, from which a search in logarithms cannot start."""
+"""Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
 
 
 def with_queue_factors(
@@ -102,7 +102,7 @@ def tuned_factors(
 def tuned_fleet_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> tuple[QueueFactors, FleetFactors]:
-    """The same for a scenario with several devices."""
+    """The best queue factors and fleet factors found for a scenario with several devices."""
     if event_driven_features(scenario):
         effort = _SLOW
     else:

@@ -23,11 +23,11 @@ from drlctl.envs.workload import mean_rate_per_s
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
-"""In the compiled and in the event-driven simulator."""
+"""Number of tuning episodes in the compiled and in the event-driven simulator."""
 STEPS = (1, -1, 2, -2)
-"""Moves along a row.  Those of two places cross values that cost alike."""
+"""Moves along a row.  A move by two places can skip a value that costs about the same."""
 PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
-"""The bound of Wang et al. grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
+"""Values of phi to try.  The bound of Wang et al. grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
 
 
 def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> list[Any]:

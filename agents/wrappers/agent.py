@@ -1,7 +1,7 @@
 """A saved agent of Stable-Baselines3 as a policy.
 
 The file is pickle, so loading it runs its code.  Only a command line or a device's own list of allowed policies may name it.
-The agent's action space tells the decisions and the view of its training (envs/offload.py).
+The agent's action space records the decisions and the view of observations that it was trained with (envs/offload.py).
 """
 
 from __future__ import annotations

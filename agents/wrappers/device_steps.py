@@ -41,7 +41,7 @@ class DeviceSteps(OffloadWrapper):
     """Wraps an OffloadVectorEnv, and records its steps until `take_steps`."""
 
     def __init__(self, env: OffloadVectorEnv, unit: float = 1.0) -> None:
-        """`unit`: the recorded costs are divided by it."""
+        """The recorded costs are divided by `unit`."""
         super().__init__(env)
         self._unit = unit
         self._fleet = env
@@ -59,12 +59,12 @@ class DeviceSteps(OffloadWrapper):
         self._ended: list[tuple[NDArray[Any], ...]] = []
 
     def reset(self, *, seed: Any = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
-        """See OffloadVectorEnv."""
+        """Start new episodes, and discard the recorded steps."""
         self._begin()
         return super().reset(seed=seed, options=options)
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
-        """See OffloadVectorEnv."""
+        """Decide one request in every environment, and record the step."""
         ids = self._fleet.sim.request_ids
         self._earlier.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
         self._step_of[self._envs, ids] = len(self._prices)

@@ -35,12 +35,12 @@ class ShapedRewards(OffloadWrapper):
         self._sim = env.sim
 
     def reset(self, *, seed: Any = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
-        """See OffloadVectorEnv."""
+        """Start new episodes with a potential of 0."""
         self._potential = np.zeros(self.num_envs)
         return super().reset(seed=seed, options=options)
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
-        """See OffloadVectorEnv."""
+        """Decide one request in every environment, and add the change of the potential to the rewards."""
         features, rewards, terminated, truncated, infos = super().step(actions)
         potential = -np.where(terminated, 0.0, self._sim.pending_cost)
         rewards = rewards + potential - self._potential

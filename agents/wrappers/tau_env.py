@@ -55,7 +55,7 @@ class TauEnv(OffloadWrapper):
         self._rng = np.random.default_rng()
 
     def job_row(self, name: str) -> NDArray[Any]:
-        """[N] a number of the devices' present view of the job, by its name in JOB_ROWS."""
+        """[N] one field of the job's state as the devices observe it now, by its name in JOB_ROWS."""
         assert self._offload.raw.job is not None
         row: NDArray[Any] = self._offload.raw.job[JOB_ROW[name]]
         return row

@@ -59,7 +59,7 @@ class SB3VecEnv(VecEnv):
     """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
-        """`details`: see `make_sb3_vec`."""
+        """With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that `make_sb3_vec` describes."""
         self.env = env  # before the base class reads its attributes
         self._details = details
         super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)

@@ -48,7 +48,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     answer: str | None
     """Name of the most likely class.  None for a model that is no classifier."""
     confidence: float | None
-    """Its probability."""
+    """Probability of the most likely class."""
     classes: tuple[ClassScore, ...]
     """The most likely classes, at most 5.  For a model with several labels, all that are more likely than not."""
     objects: tuple[FoundObject, ...]
@@ -64,7 +64,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     version: str
     """The version of `model`.  All nodes that computed the answer have that one."""
     computed_on: str
-    """The tiers that computed it, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
+    """The tiers that computed the answer, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
@@ -155,7 +155,7 @@ def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
 
 
 def _computed_on(outcome: Outcome, manifest: Manifest) -> str:
-    """After an early exit, the tiers above have not computed."""
+    """The tiers that computed the answer, as text.  The tiers after an early exit are left out."""
     if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
         return ""
     end = manifest.exit_ends[outcome.exit]

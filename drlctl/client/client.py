@@ -26,7 +26,7 @@ from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Reply
 
 BATCH_IN_FLIGHT = 4
-"""Enough to keep three tiers and a link busy.  More would wait in queues, and use up their deadlines there."""
+"""Default number of concurrent requests of a batch.  It keeps three tiers and a link busy; more would use up their deadlines in queues."""
 QUICK_BYTES = 1 << 18
 """AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 MAX_REPEATS = 2
@@ -37,7 +37,7 @@ class Client:
     """A connection to the device of a running system.  Any number of threads may share it.
 
     It connects at its first request, and again after the device has restarted.
-    `address`: that of the device; by default the device that runs on this host.
+    `address`: the device's address; by default the device that runs on this host.
     `keys`: the folder with your key, if it is not the default one of `drlctl join`.
     """
 
@@ -47,7 +47,7 @@ class Client:
     def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
 
-        `version`: that of a recent answer; by default that of the next request.
+        `version`: the version of a recent answer; by default the version that the next request would use.
         `fresh`: ask the device.  A client without requests does not hear of a new release.
         """
         manifest = self._submitter.model({"model": model, "version": version}, fresh=fresh).result().manifest
@@ -155,7 +155,7 @@ class AsyncClient:
         return self._submitter.is_connected
 
     async def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
-        """As `Client.describe`."""
+        """The manifest of one of the device's models, by default its first.  Arguments and errors are those of `Client.describe`."""
         manifest = (await self._model({"model": model, "version": version}, fresh=fresh)).manifest
         check_version(manifest, version)
         return manifest
@@ -167,14 +167,17 @@ class AsyncClient:
         return await asyncio.wrap_future(asking)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
-        """As `Client.infer`.  Do not change the data until it returns.  If it is cancelled, the nodes still finish the request."""
+        """Send a request and wait for the answer, with the arguments and errors of `Client.infer`.
+
+        Do not change the data until it returns.  If it is cancelled, the nodes still finish the request.
+        """
         wait = await self._begin(data, checked(options))
         return await wait()
 
     async def infer_batch(
         self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
-        """As `Client.infer_batch`."""
+        """Send a request for each item, and return the answers in order.  Arguments and errors are those of `Client.infer_batch`."""
         options = checked(options)
         answers = []
         under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
@@ -207,7 +210,7 @@ class AsyncClient:
         return wait
 
     async def aclose(self) -> None:
-        """As `Client.close`."""
+        """Close the connection.  Requests that are under way raise PeerLost."""
         await asyncio.to_thread(self._submitter.close)
 
     async def __aenter__(self) -> Self:
@@ -223,13 +226,13 @@ def send_through(client: AsyncClient, local: LocalLink) -> None:
 
 
 async def infer_since(client: AsyncClient, data: Data, options: RequestOptions, began_at_s: float) -> Answer:
-    """As `client.infer`, with checked options.  The deadline counts from an earlier `time.perf_counter()`."""
+    """Send a request with checked options, and wait for the answer.  The deadline counts from `began_at_s`, a `time.perf_counter()`."""
     wait = await client._begin(data, options, began_at_s)
     return await wait()
 
 
 def _is_small_jpeg(data: Data) -> bool:
-    """Of such a file only the header is read, unless it is a drawing.  That takes less time than passing it to a thread."""
+    """Whether the data is a small JPEG file.  Unless it is a drawing, only its header is read, which is quicker than using a thread."""
     return isinstance(data, bytes | bytearray) and len(data) <= QUICK_BYTES and data.startswith(b"\xff\xd8")
 
 

@@ -30,7 +30,7 @@ class RequestInput(NamedTuple):
     """The input of a request."""
 
     tensors: list[np.ndarray]
-    """They share no memory with the caller's data, which may change while the request is under way."""
+    """The input tensors.  They share no memory with the caller's data, which may change while the request is under way."""
     picture_size: tuple[int, int] | None = None
     """Width and height of a picture before it was resized."""
     notes: tuple[str, ...] = ()
@@ -74,7 +74,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
-    """Whether a picture is prepared as a drawing.  `ink` as in `to_input`."""
+    """Whether a picture is prepared as a drawing: `ink`, or if that is None, whether the model was trained on `digits`."""
     if ink is None:
         return manifest.dataset == DRAWINGS
     return ink
@@ -101,7 +101,7 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
 
 
 def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> RequestInput:
-    """The bytes of a file."""
+    """The input for the bytes of a sound or picture file."""
     if manifest.sampling_rate_hz:
         return _from_sound(content, manifest)
     _check_takes_pictures(manifest, "bytes")
@@ -111,7 +111,7 @@ def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> Reque
 
 
 def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
-    """All samples if the model takes any number of them, else as many as it takes."""
+    """The input for a sound file: all its samples if the model takes any number of them, else as many as the model takes."""
     samples = read_samples(file, manifest.sampling_rate_hz)
     whole = (*manifest.input.shape[:-1], len(samples))
     if manifest.own_inputs and manifest.own_inputs[0].allows(whole):
@@ -146,7 +146,7 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
 
 
 def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
-    """The same for uint8 [H, W, 3], without copies at its full size."""
+    """The input for a colour frame, uint8 [H, W, 3].  It is resized without copies at its full size."""
     pixels = channels_first(manifest.frame.fit(frame))
     if bgr:
         pixels = pixels[::-1]
@@ -194,7 +194,7 @@ def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
 
 
 def _as_array(data: Any) -> np.ndarray:
-    """Arrays of numpy, tensors of PyTorch and nested lists, with numbers or texts."""
+    """Convert a numpy array, a PyTorch tensor or nested lists to an array of numbers or texts."""
     try:
         array = np.asarray(data)
     except (TypeError, ValueError, RuntimeError) as exc:  # such as for a tensor on a GPU

@@ -30,11 +30,11 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.site.local_nodes import find_device
 
 DEADLINE_S = 2.0
-"""Default deadline of a request to a device that tells none."""
+"""Default deadline of a request if the device reports none."""
 NUM_VERSIONS = 8
-"""Descriptions of versions that a client keeps."""
+"""Number of model versions whose descriptions a client keeps."""
 ASK_AGAIN_S = 1.0
-"""Shortest time between two questions whether the device has another version by now, if no outcome has said so."""
+"""Shortest time between two queries for the device's current version, unless an outcome names a new one."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -78,7 +78,7 @@ class ServedModel(NamedTuple):
     manifest: Manifest
     emulated: bool
     deadline_s: float
-    """That of the site's description.  Each outcome tells if a release has changed it."""
+    """The deadline in the site's description.  Each outcome reports it, so the client notices when a release changes it."""
     num_breaks: int
     """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
 
@@ -158,7 +158,7 @@ class Submitter:
         self._locate: Callable[[], str] = lambda: address or find_device()
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
-        """By the name that callers give."""
+        """The model descriptions, by the name that callers give."""
         self._versions: dict[str, ServedModel] = {}
         """The latest descriptions, by version.  It is replaced as a whole."""
         self._asked_at_s = 0.0
@@ -175,7 +175,7 @@ class Submitter:
     def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
         """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
 
-        `fresh`: ask again, unless that was done within ASK_AGAIN_S.  So it does for a version that it does not know.
+        `fresh`: ask again, unless that was done within ASK_AGAIN_S.  An unknown version in the options has the same effect.
         The future's errors are PeerLost, UnknownModel, NotAllowed, InvalidConfig for an address that cannot be used, and InvalidInput
         for a node that is no device.  Raises InvalidInput in a process that has inherited the connection.
         """
@@ -251,7 +251,7 @@ class Submitter:
         return self._connection is not None and self._connection.is_connected
 
     def send(self, request: PreparedRequest) -> Future[Reply]:
-        """Send a request, as `Multiplexer.send`."""
+        """Send a request, and return a future of the device's reply."""
         assert self._connection is not None, "it was made before the request's model was known"
         return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
 

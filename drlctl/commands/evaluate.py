@@ -195,7 +195,7 @@ def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool
 
 
 def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, wide: bool, as_json: bool) -> None:
-    """If the site's policy decides tau, compare that with the rules for tau."""
+    """If the site's policy decides tau, compare its choices with the rules for tau, and show the result."""
     from drlctl.workflows.site_tau import compare_taus
 
     with ProgressLine() as progress:
@@ -206,7 +206,7 @@ def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str
 
 
 def _find_scenario(bundles: list[Path]) -> str:
-    """The world that `drlctl train --site` has kept with the first bundle, or else the usual scenario."""
+    """The scenario that `drlctl train --site` saved beside the first bundle, or else `congested`."""
     if bundles:
         folder = bundles[0].absolute().parent
         kept = (folder.parent if folder.name.startswith("seed-") else folder) / "scenario.toml"

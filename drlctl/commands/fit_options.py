@@ -23,9 +23,9 @@ JobSeedOption = Annotated[
 ]
 
 LEARNING_RATES = {"adamw": 1e-3, "sgd": 1e-2}
-"""The defaults for a model.  Source: torch's default for AdamW, and its tutorial on transfer learning for the order of SGD's."""
+"""Default learning rates for a model.  Source: torch's default for AdamW, and its tutorial on transfer learning for the order of SGD's."""
 OWN_DATA_DEADLINE_S = 3600.0
-"""Default time limit of a round on the clients' own data.  Rounds notice a client that has gone much earlier."""
+"""Default time limit of a round on the clients' own data.  A round notices a lost client long before this limit."""
 MINIBATCH_SEEDS = 1000
 """Distance between the minibatch seeds of two jobs; each client adds its number."""
 
@@ -45,11 +45,11 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 """Key -> the setting that it needs, and whether a job has it."""
 
 AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
-"""Options that a finished run takes too."""
+"""Options that may also be given for a finished run."""
 ON_MACHINES = frozenset({"site", "client"})
 """Options that choose the devices of a site."""
 NOT_ON_A_SITE = ("topology", "fit.name", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.alpha", "fit.data.source")
-"""Keys that a site's machines settle.  The description of `drlctl up` may have them, for the job that it starts itself."""
+"""Keys that a site's machines determine.  The description of `drlctl up` may still have them, for the job that it starts itself."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
 """Keys that differ between the jobs of `drlctl study fit`."""
 
@@ -75,7 +75,7 @@ def as_settings(
 def model_settings(
     *, model: str, head: bool, classes: Sequence[str], epochs: int | None, freeze: int | None, learning_rate: float | None
 ) -> list[str]:
-    """The same for the options about a model and its optimiser."""
+    """The options about a model and its optimiser as the `--set` settings that they stand for."""
     values = {
         "model": model,
         "head_only": head,
@@ -89,7 +89,7 @@ def model_settings(
 
 
 def model_defaults(settings: Sequence[str]) -> list[str]:
-    """The settings that go before these for --model without a scenario: AdamW and one epoch per round, where the others allow that."""
+    """Default settings for --model without a scenario: AdamW and one epoch per round, unless `settings` conflict with that."""
     values = {key.strip(): value.strip('" ') for key, _, value in (setting.partition("=") for setting in settings)}
     needs_sgd = values.get("fit.tau.rule") == "adaptive" or "fit.local.momentum" in values
     optimiser = values.get("fit.local.optimiser", "sgd" if needs_sgd else "adamw")
@@ -102,7 +102,7 @@ def model_defaults(settings: Sequence[str]) -> list[str]:
 def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """The scenario of a job on a site: the defaults for a model, then the site's [fit], then `settings`.
 
-    `data`: the devices' name for their data.  By default it is the site's `fit.data.source`, or else the name of the model.
+    `data`: the name under which the devices keep their data.  By default it is the site's `fit.data.source`, or else the model's name.
     """
     from msgspec.structs import replace
 
@@ -177,7 +177,7 @@ def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
 
 
 def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
-    """Raise a usage error for options and settings that have no effect beside another option, for any job."""
+    """Raise a usage error for options that another given option makes ineffective, whatever the job is."""
     if "resume" in given:
         refuse_beside(
             "--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB})

@@ -140,7 +140,7 @@ def _print_frames(client: Client, source: str, options: RequestOptions, count: i
 
 
 def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
-    """Write a file as numpy.savez does, whose keywords cannot have every name."""
+    """Write the tensors in the format of numpy.savez.  That function itself takes names as keywords, and so rejects some names."""
     import numpy as np
 
     with zipfile.ZipFile(path, "w") as archive:

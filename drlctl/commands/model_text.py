@@ -198,7 +198,7 @@ def print_entry(entry: Entry, wide: bool) -> None:
 
 
 def _origin(entry: Entry) -> str:
-    """Of a model without a specification."""
+    """The origin of a model that has no specification: a task, or an added folder."""
     if entry.manifest is not None and entry.manifest.models:
         return f"task of {', '.join(entry.manifest.models)}"
     return "added as a folder"
@@ -250,7 +250,7 @@ def _inputs(entry: Entry) -> dict[str, TensorSpec]:
 
 
 def _describe(spec: TensorSpec) -> str:
-    """ "float32[1,3,64,64]"."""
+    """A tensor's type and shape as text, such as `float32[1,3,64,64]`."""
     return f"{spec.dtype}[{','.join(str(extent) for extent in spec.shape)}]"
 
 

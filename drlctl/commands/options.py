@@ -175,7 +175,7 @@ def as_options(settings: Sequence[str] | None) -> str:
 
 
 def read_classes(path: Path) -> tuple[str, ...]:
-    """The lines of a file.  An empty one between others keeps its place, under its number."""
+    """The names of classes in a file, one per line.  An empty line between others becomes a class that is named by its index."""
     try:
         lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
     except (OSError, UnicodeDecodeError) as exc:
@@ -197,7 +197,7 @@ def named_paths(options: Iterable[str]) -> dict[str, str]:
 
 
 def read_backend(urls: list[str] | None, token: Path | None, ca: Path | None) -> BackendConfig | None:
-    """The three options for a backend; None if none is given."""
+    """The configuration from --backend, --backend-token and --backend-ca; None if none of them is given."""
     from drlctl.runtime.inference.providers import BackendConfig
 
     if not urls:

@@ -31,7 +31,7 @@ def command(
 
 
 def show_run(folder: RunFolder, *, wide: bool, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
-    """Write the tables and the page of a run, and print its results unless `quiet`.  By default the page needs its extra installed."""
+    """Write a run's tables and page, and print its results unless `quiet`.  By default the page is written if its extra is installed."""
     from drlctl.experiments.studies.reports import write_report
     from drlctl.runtime.extras import installed, missing_extra
 

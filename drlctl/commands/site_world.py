@@ -1,4 +1,4 @@
-"""The first step of `drlctl train`, `evaluate` and `profile` with --site."""
+"""Measuring a site, which is the first step of `drlctl train`, `evaluate` and `profile` with --site."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def measure_site(folder: str, model: str, settings: Sequence[str] | None, *, only_connected: bool = False) -> MeasuredSite:
-    """`measured_site` with a line of progress, for the site in this folder or the default one."""
+    """Measure the site in this folder, or the default site, and show a progress line meanwhile."""
     from drlctl.site.folder import site_dir
     from drlctl.workflows.training.measured_site import measured_site
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PERIOD_S = 2.0
 """Time between two screens of --watch."""
 WINDOW = 5
-"""--watch counts requests since this many screens ago."""
+"""Number of past screens over which --watch counts requests."""
 
 
 def command(

@@ -133,7 +133,7 @@ def command(
 
 
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
-    """Do what `drlctl release --bundle` does."""
+    """Release the trained bundle to the site and follow its rollout, as `drlctl release --bundle` does."""
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.publishing import publish
     from drlctl.policy.model_policy import ModelPolicy

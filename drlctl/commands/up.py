@@ -128,7 +128,7 @@ def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str
 
 
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
-    """Tell a user the next command, and a program the addresses."""
+    """Print the next command on a terminal, or else one JSON line with the addresses."""
     page = str(nodes.processes[scenario.topology.names("device")[0]].ready["http"])
     if page.startswith("https:"):
         note(f"{page} has the certificate http.crt, and needs the token http.token, both in {folder}/node/keys")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 SCENARIO_DIR = Path(__file__).parents[1] / "envs" / "scenarios"
-"""As in drlctl.envs.scenario, which takes too long to import while somebody types."""
+"""The folder of the shipped scenarios.  drlctl.envs.scenario has it too, but imports too slowly for shell completion."""
 BUNDLE_PATTERNS = ("runs/*/manifest.json", "runs/*/*/manifest.json", "runs/*/*/*/manifest.json")
 
 

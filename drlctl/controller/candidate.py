@@ -1,4 +1,4 @@
-"""A release on its way into use: the nodes fetch it, and then it has a trial if it needs one."""
+"""A candidate release during its rollout: the nodes fetch it, and then it has a trial if it needs one."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from drlctl.site.description import parse_description
 from drlctl.site.releases import RolloutMode
 
 NO_REQUESTS_S = 5.0
-"""After this time without a request, a trial says that it waits for those of a device."""
+"""After this time without a request from a device, a trial reports that it is waiting for that device."""
 FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
-"""The reasons for which the fallback replaces a decision.  A policy that keeps choosing an absent tier has the last."""
+"""The reasons for which the fallback replaces a decision.  `peer_lost` covers a policy that keeps choosing an absent tier."""
 
 
 class LoadedRelease:
@@ -39,7 +39,7 @@ class LoadedRelease:
         return ReleaseRef(number=self.release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=self.scenario.site.max_drift)
 
     def find_policy(self, origin: DecisionOrigin) -> ModelPolicy | None:
-        """The policy that had this request; None if it is not of this release."""
+        """The policy that was asked to decide this request; None if that policy does not belong to this release."""
         policy = self.policies.get(origin.observation.model)
         if policy is not None and policy.digest == origin.digest:
             return policy
@@ -47,9 +47,9 @@ class LoadedRelease:
 
 
 class Candidate:
-    """A release that should replace `present`.  `state`: of its trial before the controller's restart.
+    """A release that should replace `present`.  `state`: the state of its trial before the controller restarted.
 
-    A trial prices the requests of both sides with the candidate's weights, because those say what the owner wants now.
+    A trial prices the requests of both releases with the candidate's objective weights, because those say what the owner wants now.
     """
 
     def __init__(self, loaded: LoadedRelease, present: LoadedRelease, mode: RolloutMode, state: TrialState | None = None) -> None:
@@ -59,16 +59,16 @@ class Candidate:
         before = present.release.versions
         after = loaded.release.versions
         self.needs_fetching = not after.items() <= before.items() or any(policy.chooser for policy in loaded.policies.values())
-        """Whether nodes may need long to make it ready, or may refuse it."""
+        """Whether nodes may need a long time to prepare the release, or may refuse it."""
         self._tested: dict[str, RequestComparer] = {}
-        """The models whose requests can show a difference, each with the prices of its present policy."""
+        """The models whose policy or version changes.  Each has a comparer with the present cost model and the candidate's objective."""
         for model, new in loaded.policies.items():
             old = present.policies.get(model)
             if old is not None and (old.digest, before.get(model)) != (new.digest, after.get(model)):
                 self._tested[model] = RequestComparer(replace(old.cost_model, objective=new.cost_model.objective))
         self.mode: RolloutMode = "direct" if mode == "trial" and not self._tested else mode
         self.trial: Trial | None = None
-        """None while the nodes fetch it."""
+        """The release's trial; None while the nodes fetch the release."""
         self.silent: list[str] = []
         """The devices that have lately had no request for its trial."""
         self._counted_at_s: dict[str, float] = {}
@@ -76,14 +76,14 @@ class Candidate:
             self.begin_trial(state)
 
     def begin_trial(self, state: TrialState | None = None) -> None:
-        """The nodes are ready."""
+        """Start the trial once the nodes are ready, or continue it from `state`."""
         models = [policy.cost_model for policy in self.loaded.policies.values()]
         miss_costs = [objective.cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models]
         self.trial = Trial(max(miss_costs), state)
 
     @property
     def phase(self) -> Literal["fetching", "trial"]:
-        """How far it is."""
+        """Whether the nodes are still fetching the release, or its trial runs."""
         if self.trial is None:
             return "fetching"
         return "trial"
@@ -100,9 +100,9 @@ class Candidate:
             self.silent = [name for name, counted_at_s in self._counted_at_s.items() if at_s - counted_at_s >= NO_REQUESTS_S]
 
     def count(self, device: str, ended: Ended, origin: DecisionOrigin, at_s: float) -> None:
-        """Count a request for the trial, without the cost of the wrong answers that its version gives at its best.
+        """Add a request to the trial.  Its cost excludes the price of the least expected error of its model's version.
 
-        Two versions may have been tested on different examples.  And a large constant would hide that one of them is much slower.
+        That is because two versions may have been tested on different examples, and a large constant would hide that one is much slower.
         The prices of the device's budgets count, up to the cost of a miss.
         """
         model = origin.observation.model

@@ -80,9 +80,9 @@ LIVE_S = 5.0
 CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
 CLOUD_SILENT_S = 2.0
-"""The site then prefers another cloud.  That is before an edge changes by itself, so edges and jobs agree."""
+"""After a cloud is silent this long, the site prefers another.  That is before an edge switches by itself, so edges and jobs agree."""
 MAX_KEPT_BYTES = 4096
-"""The observations of a report with more bytes for each are not kept, so that they cannot fill the memory.  A usual one has 1,000."""
+"""A report's observations are dropped if it has more bytes than this for each, so that they cannot fill the memory.  1,000 is usual."""
 MAX_UNREAD = 16
 """Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
 STRANGER_BYTES = 24 << 20
@@ -107,7 +107,7 @@ class Daemon:
         self._source = ReleaseSource(site)
         self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
         self._rollout = self._supervisor.rollout()
-        """As the nodes were last told."""
+        """The rollout that was last sent to the nodes."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._relay = Relay()
@@ -291,7 +291,7 @@ class Daemon:
             self._relay.connect(router, holder.name, peer)
 
     def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
-        """A node without any release gets one, even if it is ahead."""
+        """Reply to a report with the rollout.  A node without any release gets one, even if it is ahead of a restored controller."""
         self._registry.confirm(sender.device_id, report.condition.membership)
         self._send_rollout(router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.rollout(sender))
         self._roll_out(router)
@@ -307,7 +307,7 @@ class Daemon:
             log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
     def _roll_out(self, router: Router) -> None:
-        """Tell all nodes at once if the releases or the turn have changed.  Other releases are saved first."""
+        """Tell the nodes at once if the releases or the trial's turn have changed.  A change of releases is saved first."""
         if (rollout := self._supervisor.rollout()) == self._rollout:
             return
         if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):

@@ -46,7 +46,7 @@ class FileServer:
             self._thread.submit(_Question(asker, connection, query))
 
     def answers(self) -> Iterator[FileAnswer]:
-        """Those that are ready."""
+        """Remove and yield the answers that are ready."""
         while self._thread.done:
             asker, answer = self._thread.done.popleft()
             self._num_reads[asker] -= 1

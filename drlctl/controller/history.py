@@ -17,7 +17,7 @@ from drlctl.runtime.messages import DecisionOrigin, Drift, Ended, Tier
 
 RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
-"""The figures have a point for each step, and go back so far."""
+"""The figures have one point every STEP_S, and go back SPAN_S."""
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_EVENTS = 50
@@ -31,7 +31,7 @@ class DecisionBasis(NamedTuple):
     policy: ModelPolicy
     speeds: dict[Tier, TierSpeed]
     drift: tuple[Drift, ...]
-    """Of all models of the device."""
+    """The drift of all models of the device."""
 
 
 class Request(NamedTuple):
@@ -46,7 +46,7 @@ class Request(NamedTuple):
     origin: DecisionOrigin | None
     """None if it had no observation."""
     basis: DecisionBasis | None
-    """None also if the controller does not have the device's policy."""
+    """None if there was no observation, or if the controller does not have the device's policy."""
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     """Answers to requests that came with a label."""
     num_wrong: int
     p50_s: float | None
-    """Of the answered requests; None without any."""
+    """Median latency of the answered requests; None if there are none."""
     p95_s: float | None
     cost: float
     is_drifting: bool
@@ -73,7 +73,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class FairLog(Generic[T]):
-    """The last entries of several devices.  The device with the most makes room, so none can push out those of the others."""
+    """The last entries of several devices.  When the log is full, the device with the most loses one, so none can push out the others."""
 
     def __init__(self, max_entries: int) -> None:
         self._max_entries = max_entries
@@ -111,14 +111,14 @@ class FairLog(Generic[T]):
 
 
 class History:
-    """One thread adds.  Others may read."""
+    """The controller's recent requests, figures and events.  One thread adds to it, and others may read."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
         self._numbers = itertools.count(1)
         self.requests = FairLog[Request](MAX_REQUESTS)
         self.latest: deque[Request] = deque(maxlen=MAX_REQUESTS)
-        """Without gaps, for figures."""
+        """The latest requests of all devices, without gaps, from which figures are computed."""
         self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)

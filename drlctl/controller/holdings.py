@@ -17,7 +17,7 @@ from drlctl.runtime.messages.releases import KILLS, is_behind
 MAX_NODES = 4000
 """Further nodes get the releases, but nobody waits for them."""
 MAX_SHOWN = 16
-"""So many nodes fit on a screen."""
+"""Most nodes that a RolloutView lists, so that they fit on a screen."""
 GATHER_S = 3.0
 """Time after the controller's start in which the nodes connect.  They try four times a second."""
 PATIENCE_S = 30.0
@@ -39,7 +39,7 @@ class Holdings:
     def __init__(self) -> None:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
         self._starts = defaultdict[str, Starts](Starts)
-        """By the id of a node.  They outlast its silences."""
+        """The process starts of each node, by its id.  They are kept when a silent node is forgotten."""
         self.ahead: Collection[str] = ()
         """The names of the nodes that do not follow a restored controller.  No release waits for them."""
         self._started_at_s: float | None = None
@@ -49,7 +49,7 @@ class Holdings:
     def read(self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float) -> bool:
         """Take in a report; False if there is no room for its node.
 
-        `node_id` is the same for all connections of a key.  `forget_at_s`: unless the node reports again.
+        `node_id` is the same for all connections of a key.  The node is forgotten at `forget_at_s`, unless it reports again.
         """
         key = (node_id, report.tier)
         if key in self._nodes or len(self._nodes) < MAX_NODES:
@@ -73,7 +73,7 @@ class Holdings:
 
     @property
     def reports(self) -> list[NodeReport]:
-        """From the devices up."""
+        """The last report of each node, sorted by tier from device to cloud, and then by name."""
         reports = (heard.report for heard in self._nodes.copy().values())
         return sorted(reports, key=lambda report: (TIERS.index(report.tier), report.name))
 
@@ -117,7 +117,7 @@ class Holdings:
         return [report for report in self.reports if number not in report.release.held and report.name not in self.ahead]
 
     def begin_waiting(self) -> None:
-        """There is a new candidate."""
+        """Restart the waiting times for a new candidate."""
         self._awaited_since_s = None
         self._most_since_s = None
 

@@ -3,7 +3,7 @@
 requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and outcome; no inputs and no answers
 requests/MODEL/DEVICE.old      the lines before
 
-Each device has its own files for each model, and its own room in the queue to the disk.  So many requests push out only their own kind.
+Each device has its own files for each model, and its own share of the write queue.  So a busy device pushes out only its own requests.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     device: str
     observation: Observation
     speeds: dict[Tier, TierSpeed] = {}
-    """Of the tiers that the device reached."""
+    """The speeds of the tiers that the device reached."""
     memory_bytes: dict[Tier, int] = {}
     """The peak resident set size of their nodes."""
     reason: str = ""
@@ -132,7 +132,7 @@ class Recorder:
 
 
 def _file_name(name: str) -> str:
-    """A device or a model may have any name."""
+    """A safe and distinct file name for a device or a model, whose own name may have any characters."""
     return f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:40]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 

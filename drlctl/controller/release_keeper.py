@@ -19,19 +19,19 @@ log = logging.getLogger(__name__)
 class _Job(NamedTuple):
     load: Callable[[], Proposal | None]
     name: str
-    """What sentences call the release."""
+    """The release's name in messages."""
     order_id: int = 0
 
 
 class ReleaseKeeper:
-    """One thread calls the methods.  Another one loads, and calls `wake` when `take_loaded` is due."""
+    """Loads ordered releases in a thread, which calls `wake` when `take_loaded` is due.  One other thread calls the methods."""
 
     def __init__(self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]) -> None:
         self._source = source
         self._supervisor = supervisor
         self._thread = JobThread("releases", _load, wake)
         self._seen_id = self._taken_id = source.state.order_id
-        """Of the last order that was read, and of the last one that the supervisor has."""
+        """The ids of the last order that was read, and of the last one that was passed to the supervisor."""
         self._saved: RolloutState | None = None
         self._error = ""
         supervisor.restore(source.state)

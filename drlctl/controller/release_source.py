@@ -26,7 +26,7 @@ class Proposal(NamedTuple):
     loaded: LoadedRelease
     mode: RolloutMode
     trial: TrialState | None = None
-    """From before a restart."""
+    """The state of its trial before the controller restarted."""
 
 
 class ReleaseSource:
@@ -52,7 +52,7 @@ class ReleaseSource:
     # ------------------------------------------------------------ the start
 
     def _start_site(self) -> tuple[RolloutState, LoadedRelease]:
-        """A release that was ordered meanwhile replaces one in use that is damaged."""
+        """The state and the release to start with.  If the release in use is damaged, a newly ordered one replaces it."""
         state = self.folder.state()
         order = self.folder.last_order()
         is_ordered = order is not None and order.id > state.order_id

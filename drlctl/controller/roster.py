@@ -15,18 +15,18 @@ class Sender(NamedTuple):
     connection: bytes
     """ZeroMQ's id, which the sender can choose."""
     holder: Holder | None = None
-    """Of its key; None without keys."""
+    """The holder of the sender's key; None without keys."""
 
     @property
     def bound_name(self) -> str:
-        """The name of its key.  Empty if it may name itself: without keys, or with the controller's own, which may do everything."""
+        """The name of the sender's key.  Empty if the sender may name itself: without keys, or with the controller's own key."""
         if self.holder is None or self.holder.is_self:
             return ""
         return self.holder.name
 
     @property
     def device_id(self) -> str:
-        """The same for all connections of a key with a bound name."""
+        """An id of the sender: its key if that has a bound name, else its connection."""
         if self.holder is not None and self.bound_name:
             return self.holder.key
         return f"connection {self.connection.hex()}"
@@ -37,8 +37,8 @@ class ReportingDevice:
     """A device that sends reports."""
 
     name: str
-    """That of its key, else its own."""
+    """The name of the device's key, or else the name that the device reports."""
     sender: Sender
-    """Of its last report."""
+    """The sender of the device's last report."""
     report: DeviceReport
     heard_at_s: float

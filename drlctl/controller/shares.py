@@ -11,7 +11,7 @@ from drlctl.runtime.host.logs import log_state
 
 PERIOD_S = 1.0
 MAX_SPENT_S = 0.5
-"""Of each period.  Further messages of the key are dropped unread."""
+"""Most time that one key's messages may take in a period.  Its further messages are dropped unread."""
 
 
 class TimeShares:
@@ -27,7 +27,7 @@ class TimeShares:
         self._spent_s[name] += duration_s
 
     def clear(self) -> None:
-        """No message waits, so nobody was held up."""
+        """Reset the spent times.  Call it when no message waits, because then nobody was held up."""
         self._spent_s.clear()
 
     def is_used_up(self, name: str, at_s: float) -> bool:

@@ -11,7 +11,7 @@ from drlctl.runtime.messages import IDLE_PERIOD_S, NodeReport
 from drlctl.runtime.messages.health import Problem
 
 RESTARTS_S, MAX_RESTARTS = 900.0, 3
-"""So many restarts within this time are a problem.  One for the settings of a release does not count."""
+"""MAX_RESTARTS restarts within RESTARTS_S are a problem.  A restart for the settings of a release does not count."""
 OVERLAP_S = 5.0
 """The last report of an ended process may arrive so much later than the first of the next."""
 MAX_KEPT = 8
@@ -43,7 +43,7 @@ class Starts:
         self._release = report.release.present
 
     def find_problems(self, name: str, at_s: float) -> Iterator[Problem]:
-        """Those of the machine with this name."""
+        """The problems of the machine with this name: a key that two machines use, and frequent restarts."""
         if at_s - self._doubled_at_s < 2 * IDLE_PERIOD_S:
             yield blame("key", name, f"runs on two machines with one key; run `drlctl remove {name}`, and give each a new token")
         if (number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)) >= MAX_RESTARTS:

@@ -51,15 +51,15 @@ MAX_DEVICES = 2000
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
 MAX_LAG_S = 60.0
-"""It is forgotten at most so much later while the controller is behind with the reports."""
+"""Most extra time before a silent device is forgotten, while the controller is behind with reading the reports."""
 MAX_NAMED = 3
-"""Most nodes in a sentence."""
+"""Most nodes that a message lists by name."""
 STUCK_S = 300.0
 """A candidate that has waited for so long is a problem, and so is a node that still lacks the release."""
 GUARDED_S = 900.0
 """A release that kills nodes within this time after it came into use is rolled back."""
 FEW_DEVICES, ADVANCE_S = 64, 0.1
-"""With more devices than that, the shortest time between two steps of a rollout, because each step looks at all of them."""
+"""With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart, because each step looks at all devices."""
 
 
 class Supervisor:
@@ -77,11 +77,11 @@ class Supervisor:
         """The release in use."""
         self._candidate: Candidate | None = None
         self._earlier: tuple[int, ...] = ()
-        """As in RolloutState."""
+        """The numbers of the releases that were in use before, the oldest first."""
         self._last_verdict = ""
         self.holdings = Holdings()
         self.devices: dict[str, ReportingDevice] = {}
-        """By `Sender.device_id`."""
+        """The devices that send reports, by `Sender.device_id`."""
         self.history = History()
         self.limited_at_s = dict.fromkeys(REASONS, -math.inf)
         """When the controller last reached each of its limits."""
@@ -93,7 +93,7 @@ class Supervisor:
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
         self.outer_problems: Sequence[Problem] = ()
-        """Those of the members and connections, which the daemon sets."""
+        """The problems of the site's members and connections, which the daemon sets."""
 
     @property
     def drift(self) -> dict[str, tuple[Drift, ...]]:
@@ -161,7 +161,7 @@ class Supervisor:
         return [*problems, *self._find_unreached(nodes)]
 
     def _find_unreached(self, nodes: Sequence[NodeReport]) -> list[Problem]:
-        """A device reports only the servers that have ever answered it."""
+        """A problem for each server that no device reaches.  A device reports only the servers that have ever answered it."""
         topology = self.loaded.scenario.topology
         reached = {route.edge for device in self.devices.copy().values() for route in device.report.routes}
         if not 0 < len(reached) < MAX_EDGES / 2 or any(group.edges for group in topology.devices.values()):
@@ -217,7 +217,7 @@ class Supervisor:
             self.limited_at_s["devices"] = at_s
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
-        """Forget silent nodes, and let the time of a trial pass.  `lag_s`: reports of this last time may still be unread."""
+        """Forget silent nodes, and advance the trial's clock.  Reports of the last `lag_s` seconds may still be unread."""
         self._now_s = at_s
         if lag_s > SILENT_S:
             self.limited_at_s["time"] = at_s
@@ -327,7 +327,7 @@ class Supervisor:
             self._begin(candidate)
 
     def refuse(self, name: str, reason: str, *, is_ordered: bool = False) -> None:
-        """The release that is called so cannot be used.  If the operator has ordered it, an earlier candidate is not wanted either."""
+        """Record that the named release cannot be used.  If the operator has ordered it, an earlier candidate is withdrawn too."""
         if is_ordered:
             self._withdraw()
         self._metrics.candidates["refused"].inc()
@@ -350,7 +350,7 @@ class Supervisor:
         self._last_verdict = "" if state.view.candidate else state.view.news
 
     def _begin(self, candidate: Candidate) -> None:
-        """The nodes have its models."""
+        """Start the candidate's trial, or put it into use if it needs none.  The nodes already have its models."""
         if candidate.mode == "trial":
             candidate.begin_trial()
             self._tell("a candidate is on trial", "release", candidate.name)

@@ -36,7 +36,7 @@ GATHER_S = 2.0
 MAX_MISSES = 3
 """A request counts at most as much as so many misses, so that one odd request cannot outweigh all others."""
 MAX_COST = 1e12
-"""The limit if misses are free.  It keeps sums finite."""
+"""The limit on a request's cost if misses cost nothing.  It keeps sums finite."""
 
 Result = Literal["accepted", "rolled_back"]
 
@@ -66,7 +66,7 @@ class Trial:
     """
 
     def __init__(self, miss_cost: float, state: TrialState | None = None) -> None:
-        """`miss_cost`: that of a request without an answer.  `state`: of an earlier Trial, which this one continues."""
+        """`miss_cost`: the cost of a request without an answer.  `state`: the state of an earlier Trial, which this one continues."""
         self._highest_cost = MAX_MISSES * miss_cost or MAX_COST
         self.state = state or TrialState()
         self._started_at_s: float | None = None
@@ -85,7 +85,7 @@ class Trial:
         return TrialTurn(number=self.state.turn, is_candidates=is_candidates(self.state.turn))
 
     def turn_of(self, device: str) -> TrialTurn | None:
-        """The present turn if this device takes part.  One that the candidate has harmed does not, whatever the others say."""
+        """The present turn, or None if this device does not take part.  A device that the candidate has harmed stays out."""
         turn = self.turn
         for voter in self.state.voters.get(device, {}).values():
             is_against = voter.vote is not None and voter.vote.is_final and not voter.vote.is_for
@@ -169,7 +169,7 @@ class Trial:
         return self.state.now_s - voter.measured_at_s > PATIENCE_S
 
     def _vote_of(self, voter: Voter) -> Vote | None:
-        """When patience with a device ends, its vote is final.  If it has none and hardly any requests, it abstains."""
+        """The voter's vote, which is final after PATIENCE_S without a measurement.  With no vote and hardly any requests, it abstains."""
         if not self._is_overdue(voter):
             return voter.vote
         if voter.vote is not None:
@@ -180,7 +180,7 @@ class Trial:
 
 
 def _rank_vote(vote: Vote | None) -> int:
-    """Of the votes for its models, a device gives the lowest: finally against, against, still measuring, in favour."""
+    """The rank of a vote: finally against < against < still measuring < in favour.  A device casts the lowest vote of its models."""
     if vote is None:
         return 0
     return 1 if vote.is_for else -1 - vote.is_final
@@ -212,7 +212,7 @@ def is_candidates(turn: int) -> bool:
 
 
 def _limited(cost: float, highest: float) -> float:
-    """A cost that is not a number counts as the highest."""
+    """The cost clipped to [0, `highest`].  NaN counts as the highest."""
     if cost < highest:
         return max(cost, 0.0)
     return highest

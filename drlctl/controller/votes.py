@@ -15,9 +15,9 @@ from collections.abc import Sequence
 import msgspec
 
 PAIR_REQUESTS, PAIR_S = 15, 12.0
-"""Each mean of a pair is of at least so many requests.  After so much time, one is enough."""
+"""Each mean of a pair needs at least PAIR_REQUESTS requests.  After PAIR_S, one request is enough."""
 NUM_PAIRS, MAX_PAIRS = 12, 72
-"""A device votes from the first number on.  While its costs leave doubt, or devices disagree, it goes on measuring up to the second."""
+"""A device votes from NUM_PAIRS pairs on.  While its costs leave doubt, or devices disagree, it goes on measuring up to MAX_PAIRS."""
 LONGEST_S = 360.0
 """After this time, NUM_PAIRS are enough for a final vote."""
 TOLERANCE = 0.1
@@ -25,11 +25,11 @@ TOLERANCE = 0.1
 T_999 = 4.025
 """One-sided quantile of Student's t with NUM_PAIRS - 1 degrees of freedom.  It is so high because the test is repeated after each pair."""
 EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
-"""From so many pairs on, a device votes early if the candidate clearly costs this share more."""
+"""From EARLY_PAIRS pairs on, a device votes against a candidate whose cost is clearly higher by more than the share EARLY_TOLERANCE."""
 LEFT_OUT_REQUESTS = 200
 """A device that has had so many requests, and could not measure the candidate with them, votes against it."""
 HARM_REQUESTS, HARM_FACTOR = 5, 3.0
-"""So many requests in a row are harm, if each fails or costs this many times the present policy's mean."""
+"""HARM_REQUESTS requests in a row are harm if each fails, or costs more than HARM_FACTOR times the present policy's mean."""
 
 
 class Vote(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class Totals(msgspec.Struct):
 
 
 class TurnPair(msgspec.Struct, array_like=True):
-    """The requests of both sides, from about the same time."""
+    """Totals of the present release's requests and of the candidate's, from about the same time."""
 
     present: Totals = msgspec.field(default_factory=Totals)
     candidate: Totals = msgspec.field(default_factory=Totals)
@@ -110,14 +110,14 @@ class Voter(msgspec.Struct, kw_only=True):
     """What one device has measured for one model."""
 
     measured_at_s: float
-    """When it joined, or last had a pair."""
+    """When the device joined the trial, or last finished a pair."""
     num_reported: int = 0
-    """All its requests since then."""
+    """Number of its requests since `measured_at_s`."""
     num_in_turn: int = 0
     """Its requests in the present turn."""
     unfinished: TurnPair = msgspec.field(default_factory=TurnPair)
     num_decided: int = 0
-    """Those of the candidate's requests in `unfinished` that no fallback has decided."""
+    """Number of the candidate's requests in `unfinished` that the fallback did not decide."""
     pairs: list[TurnPair] = []
     harm: HarmWatch = msgspec.field(default_factory=HarmWatch)
     vote: Vote | None = None

@@ -1,7 +1,7 @@
 """The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for binary tensors and classification.
 
-A body is JSON, and may go on with binary tensors: in their order, little-endian, row by row.  An element of the type BYTES has its length
-in four bytes before it.
+A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.  Each element of the type BYTES is
+preceded by its length in four bytes.
 Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md; github.com/triton-inference-server/server,
 docs/protocol/extension_binary_data.md and extension_classification.md.
 """
@@ -27,7 +27,7 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 MAX_TEXTS = 65_536
 """Most elements of a tensor of the type BYTES."""
 MAX_BATCH_SIZE = 1024
-"""Clients are told this for a model that takes batches.  Only the size of a request limits a batch."""
+"""The batch size that clients are told for a model that takes batches.  Only the size of a request really limits a batch."""
 _TEXT_OR_NOT_FINITE = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)')
 _Float = float | Literal["NaN", "Infinity", "-Infinity"] | None
 
@@ -73,11 +73,11 @@ class EncodedOutputs(NamedTuple):
 
     described: list[dict[str, object]]
     binary: list[bytes]
-    """Follows the JSON."""
+    """The binary tensors that follow the JSON."""
 
 
 def metadata(manifest: Manifest) -> dict[str, object]:
-    """The description of a model.  One that a user has added has the inputs and outputs of its file."""
+    """The protocol's metadata of a model.  A model that a user has added has the inputs and outputs of its file."""
     return {
         "name": manifest.model,
         "versions": [manifest.version],
@@ -183,7 +183,7 @@ def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> 
 
 
 def _read_file(given: _Input, binary: memoryview | None) -> bytes:
-    """A picture or a sound is one element, which JSON has in Base64."""
+    """Read a picture or sound file from a tensor with one element.  In JSON, the element is in Base64."""
     if binary is None:
         files = _decode(given.data, list[str], f"input {given.name!r}")
     else:
@@ -210,7 +210,7 @@ def _texts_of_json(given: _Input) -> list[Any]:
 
 
 def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
-    """The values of a flat or nested list, for which no inner list is made.  Raises ValueError or ArithmeticError."""
+    """The numbers of a flat or nested list, parsed without building the inner lists.  Raises ValueError or ArithmeticError."""
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
     values = _decode(flat, list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
     with np.errstate(over="raise"):
@@ -218,7 +218,7 @@ def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
 
 
 def _texts(values: list[Any]) -> np.ndarray:
-    """Raises ValueError.  In an array, each text takes as much memory as the longest."""
+    """Pack texts into an array, in which each takes as much memory as the longest.  Raises ValueError."""
     if not all(isinstance(value, str) and "\0" not in value for value in values):
         raise ValueError("it has a value that is no text, or a text with a NUL character")
     if len(values) > MAX_TEXTS or 4 * len(values) * max(map(len, values), default=0) > MAX_TENSOR_BYTES:
@@ -248,7 +248,7 @@ def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any
 
 
 def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, manifest: Manifest) -> EncodedOutputs:
-    """The outputs that the request wants; without one, all in JSON.  Raises InvalidInput for a classification of texts."""
+    """Encode the outputs that the request asks for; without a request, all in JSON.  Raises InvalidInput for a classification of texts."""
     named = {wanted.name: wanted for wanted in (request and request.outputs) or ()}
     all_binary = request is not None and not named and (request.parameters or {}).get("binary_data_output") is True
     encoded = EncodedOutputs([], [])

@@ -17,7 +17,7 @@ from drlctl.runtime.video import VideoFrame, follow_frames
 def answer_frames(client: Client, source: str, options: RequestOptions, is_live: bool | None = None) -> Generator[dict[str, object]]:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 
-    Of a live source, only the newest are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
+    Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))

@@ -60,7 +60,7 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
 
 
 def group_problems(problems: Iterable[Problem]) -> dict[ProblemKind, list[Problem]]:
-    """Each kind, the worst first -> its different problems."""
+    """Group the problems by kind, without duplicates.  The worst kind comes first."""
     groups: dict[ProblemKind, list[Problem]] = {kind: [] for kind in PROBLEM_KINDS}
     for problem in dict.fromkeys(problems):
         groups[problem.kind].append(problem)
@@ -68,7 +68,7 @@ def group_problems(problems: Iterable[Problem]) -> dict[ProblemKind, list[Proble
 
 
 def shorten_problems(problems: Iterable[Problem]) -> tuple[Problem, ...]:
-    """The first few of each kind, and the number of the others."""
+    """The first few problems of each kind, followed by a count of the others."""
     shown = []
     for kind, group in group_problems(problems).items():
         shown += group[:MAX_OF_KIND]

@@ -25,13 +25,13 @@ from drlctl.runtime.transport.tcp import abort
 
 MAX_HEADER_BYTES = 1 << 16
 MAX_HEADERS = 100
-"""As in Apache.  A header takes 4 bytes on the wire, and 100 in memory."""
+"""Most headers of a request, the same limit as in Apache.  A header takes 4 bytes on the wire, and 100 in memory."""
 MAX_PIPELINED = 16
 """Most requests of a connection that wait for the answer to an earlier one."""
 MAX_UNSENT_BYTES = 128 << 20
-"""Of the responses on all connections, beside the newest one."""
+"""Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
 MAX_CONNECTIONS = 200
-"""A further connection ends another, so that silent clients neither use up files nor lock others out."""
+"""Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
 TLS_BUFFER_BYTES = 1 << 15
 """asyncio gives each connection a buffer of 256 kB before its handshake, and OpenSSL keeps another of that size."""
 RENEW_S = 30.0
@@ -139,7 +139,7 @@ class _BoundedProtocol(HttpToolsProtocol):
     """
 
     _num_other_bytes = 0
-    """Received since the last part of a body, or the end of a request."""
+    """Bytes received since the last part of a body, or since the end of a request."""
 
     _is_between_requests = True
 
@@ -213,7 +213,7 @@ class _Listener(socket.socket):
     """A listening socket that ends one of its connections if there are too many."""
 
     def __init__(self, host: str, port: int, waiting: Container[object], trusted: set[object]) -> None:
-        """`waiting` and `trusted` are as in HttpServer.  Raises OSError."""
+        """`waiting`: addresses of the clients that wait for an inference.  `trusted`: those that have shown the token.  Raises OSError."""
         super().__init__(socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._waiting = waiting
         self._trusted = trusted
@@ -241,7 +241,7 @@ class _Listener(socket.socket):
         return connection, address
 
     def _choose_to_end(self) -> socket.socket:
-        """The oldest connection of the host with most strangers.  If strangers are few, the oldest without an inference."""
+        """The oldest untrusted connection of the host that has most of them.  If few are untrusted, the oldest without an inference."""
         strangers = {each: client[0] for each, client in self._accepted.items() if client not in self._trusted}
         if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
             return min(self._accepted, key=lambda each: self._accepted[each] in self._waiting)

@@ -80,7 +80,7 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
 
     def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
-        """Serve the pages of `health`, `more`, and `api`."""
+        """Serve the status pages of `health`, the further pages in `more`, and `api` below /v2."""
         if self.keys is None:
             return HttpStatus(self.address, health, more=more, api=api)
         from drlctl.monitoring.certificate import load_certificate  # so that a device with open pages starts sooner
@@ -126,18 +126,18 @@ def packaged(package: str | None, name: str) -> bytes:
 
 
 def file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
-    """The route of a part of a page."""
+    """A route that serves fixed content, such as a file of a web page."""
     return lambda _: Response(content, headers=PAGE_HEADERS, media_type=media_type)
 
 
 def api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
-    """A failure as the Open Inference Protocol has it."""
+    """An error response in the format of the Open Inference Protocol."""
     headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
     return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
 
 
 async def _call_api(api: Api, waiting: set[tuple[str, int]], request: Request) -> Response:
-    """The response of the API.  Meanwhile the client is among those `waiting`."""
+    """Call the API, and keep the client's address in `waiting` until the response is ready."""
     client = request.scope["client"]
     waiting.add(client)
     try:

@@ -52,7 +52,7 @@ class NodeMetric(msgspec.Struct, frozen=True):
     """The definition of one metric."""
 
     name: str
-    """As Prometheus shows it."""
+    """The full name that Prometheus shows."""
     kind: Literal["counter", "gauge", "histogram"]
     meaning: str
     labels: dict[str, tuple[str, ...]]

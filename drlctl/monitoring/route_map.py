@@ -29,7 +29,7 @@ def grouped(names: Iterable[str], key: Callable[[str], object] = kind_of) -> lis
 
 
 def label_of(names: Iterable[str]) -> str:
-    """Names in short, such as `48 x camera, phone`."""
+    """A short label for a group of nodes, such as `48 x camera, phone`."""
     kinds = grouped(names)
     label = ", ".join(f"{len(same)} x {kind_of(same[0])}" if len(same) > 1 else same[0] for same in kinds[:NAMED])
     if kinds[NAMED:]:

@@ -116,7 +116,7 @@ class Traces:
         self._thread.start()
 
     def add(self, outcome: Outcome) -> None:
-        """A request has just ended.  Never waits."""
+        """Queue the outcome of a request that has just ended.  Never waits."""
         self._waiting.append(SentOutcome(outcome, time.time_ns()))
 
     def close(self) -> None:
@@ -165,7 +165,7 @@ def _ns(step: SpanTree) -> int:
 
 
 def _attributes(outcome: Outcome) -> dict[str, str | float]:
-    """What a trace tells about its request.  Neither the input nor the answer is among it."""
+    """The span attributes of a request.  They include neither its input nor its answer."""
     decision = outcome.decision
     values: dict[str, str | float | None] = {
         "request_id": outcome.request_id,

@@ -1,4 +1,4 @@
-"""The first machine of a site: its folder, its node and its tokens."""
+"""Setting up the first machine of a site: its folder, its node and its tokens."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Change(NamedTuple):
 
 
 def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
-    """Tell the scenario among the arguments from the models.  A name of both means the model.  Raises InvalidConfig and NotAllowed."""
+    """Split the arguments into a scenario and models.  An ambiguous name means the model.  Raises InvalidConfig and NotAllowed."""
     for name in arguments:
         models = [other for other in arguments if other != name]
         if name.endswith(".toml"):
@@ -100,7 +100,7 @@ def plan_release(
 
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:
-    """Make a site's folder, or change what is given of an existing one.  The arguments are as in Members.  Raises InvalidConfig."""
+    """Make a site's folder, or update an existing one.  Non-empty arguments set the fields of Members.  Raises InvalidConfig."""
     if listen and not port_of(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
     check_listen(listen, keys=str(folder))
@@ -146,7 +146,7 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
 
 
 def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:
-    """Make a node beside the controller a member, by default an edge.  None if it was removed.  Raises InvalidConfig."""
+    """Add a node on the controller's machine to the site, by default as an edge.  None if it was removed.  Raises InvalidConfig."""
     known = read_machine(folder / subfolder)
     try:
         key = (own_key(folder / subfolder) if known is None else Keyring(folder / subfolder / "keys").own).public
@@ -197,7 +197,7 @@ def edge_address(folder: Path, name: str) -> str:
 
 
 def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
-    """A token, and the controller's record of it.  Raises InvalidConfig."""
+    """Issue a token for joining the site.  Returns it with the controller's record of it.  Raises InvalidConfig."""
     seed = new_seed()
     invitation = Invitation(key=OwnKey(seed).public, tier=tier, expires_at_s=time.time() + valid_s, max_uses=max_uses)
     with changing_members(folder) as members:

@@ -93,7 +93,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
 
 
 def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] | None) -> Topology:
-    """Of the other tiers, a node reads only the emulated speed.  `providers`: those that the machine's operator has chosen."""
+    """The part of the topology that a node reads: of other tiers, only the emulated speed.  `providers`: the operator's choice."""
     for path in named_files(topology):
         if path not in allowed_names():
             raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
@@ -112,7 +112,7 @@ class SiteConfigurator:
         self._member = member
         self._folder = member.folder
         self._machine = member.machine
-        """As at the start."""
+        """The machine as it was when the process started."""
         self.config = node_config(self._folder, self._machine)
         self.number = 0
         self.is_outdated = False
@@ -130,11 +130,11 @@ class SiteConfigurator:
 
     @property
     def condition(self) -> Condition:
-        """That of the machine."""
+        """The condition of the machine."""
         return self._member.condition
 
     def fits(self, description: str) -> bool:
-        """Whether the node has the configuration of this description.  Raises DrlctlError if it could not start with that."""
+        """Whether this description gives the node its present configuration.  Raises DrlctlError if the node could not start with it."""
         config = node_config(self._folder, self._machine, description)
         if config.discover or config.announce:
             require("mdns")

@@ -98,7 +98,7 @@ def launch_site(
 
 
 def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split: str) -> LiveSystem:
-    """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the weights and factors of its training."""
+    """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the objective and factors of its training."""
     trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None)
     nodes = launch_site(trained, [ModelPolicy(bundle)])
     edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.names('edge')[0]}"
@@ -106,7 +106,7 @@ def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split
 
 
 def _allow_scenario(scenario: Scenario, chooser: str) -> NodeOptions:
-    """Allow the nodes to use the scenario's code, data and traces.  Whoever has named these is the operator of all machines."""
+    """Allow the nodes to use the scenario's code, data and traces.  The user who named them operates all machines of this site."""
     os.environ[ALLOW_VARIABLE] = ",".join(allowed_names(named_files(scenario.topology)))
     access = job_access(scenario)
     options = NodeOptions(http="", networks=access.networks, data=access.data)
@@ -116,7 +116,7 @@ def _allow_scenario(scenario: Scenario, chooser: str) -> NodeOptions:
 
 
 def _wait_for_links(nodes: RunningNodes) -> None:
-    """Wait for the device that has started last."""
+    """Wait until the device that started last reaches the cloud, for at most CONNECT_S."""
     until_s = time.monotonic() + CONNECT_S
     *_, address = nodes.addresses.values()
     with Context() as context, Session(context, address) as device:

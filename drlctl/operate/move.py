@@ -26,7 +26,7 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
     """Devices that have left the source."""
     num_staying: int
     staying: tuple[str, ...]
-    """Names of the first devices that have not."""
+    """Names of the first few devices that have not left the source."""
     duration_s: float
 
 
@@ -77,7 +77,7 @@ def _check(source: Offer, target: Offer) -> None:
 
 
 def _take_over(session: Session, name: str, query: TakeOver) -> TakenOver:
-    """Ask until the edge is done. It gives up by itself if the source does not answer."""
+    """Poll the target edge until it has taken over. The edge gives up by itself if the source does not answer."""
     while (report := session.ask(query, TakenOver)[0]).phase != "done":
         if report.phase == "failed":
             raise PeerError(f"{name} cannot take over: {report.error}")

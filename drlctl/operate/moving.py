@@ -16,7 +16,7 @@ from drlctl.runtime.transport.sockets import Context
 
 
 def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
-    """`move` between the site's edges of these names.  Raises as it does, and InvalidInput and InvalidRelease."""
+    """Move the service between two edges of the site, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
     old, new = (edge_address(site, name) for name in (source, target))
 
     def release() -> None:

@@ -37,7 +37,7 @@ class Front(Protocol):
     address: str
 
     def open(self, device: str, models: Collection[str], local: LocalLink, keys: Path | None) -> None:
-        """The device listens at this address now."""
+        """Start passing requests to the device, which now listens at the address `device`."""
 
     def close(self) -> None:
         """Stop serving."""
@@ -52,7 +52,7 @@ def serve(
 ) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
 
-    `pages`: its status pages; None for none.  `on_outcome` as in NodeLoop.  `make_front`: serves the pages, and requests too.
+    `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_front`: serves the pages, and requests too.
     """
     fallback = _fallback(config)
     policies = PolicyLoader(config) if config.tier == "device" else None

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 NUM_SHOWN = 10
 """Number of pictures in a row of the PNG."""
 Privacy = dict[str, tuple[CutPrivacy, ...]]
-"""Variant -> cuts."""
+"""Variant -> the result of the attack at each cut."""
 
 
 class Attacked(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""The one way to make a release.  It keeps all that the owner does not change: models, policies, description and moves."""
+"""The one way to make a release.  The models, policies, description and moves that the owner does not change carry over."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ POLICY_KEYS = (
 )
 """Patterns of the keys from which policies are made."""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
-"""Patterns of the keys that a trial can judge.  All others are the owner's demands, whatever they cost."""
+"""Patterns of the keys that a trial can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
 
 
@@ -98,9 +98,9 @@ def publish(
 
 
 def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
-    """The `choosers` of `publish` for the value of --policy: for these models, or else for all of the site.
+    """Turn the value of --policy into the `choosers` of `publish`: for these models, or else for all models of the site.
 
-    A tuned rule still lacks its constants.  It runs no file of the user.  Raises InvalidInput for an unknown name or a missing file.
+    A tuned rule does not get its constants here.  No file of the user is run.  Raises InvalidInput for an unknown name or a missing file.
     """
     if not target:
         return {}
@@ -124,7 +124,7 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one changes: the one that was ordered last, unless it has yet to pass a trial."""
+    """The release that the next one builds on: the last one ordered, or the one in use if that has yet to pass its trial."""
     present = folder.present()
     if not present:
         return Release(number=1, models=(), policies={})
@@ -140,7 +140,7 @@ def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replac
 
 
 def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMode, *, has_more: bool) -> RolloutMode:
-    """A trial that fails must take neither a demand with it, nor an earlier order that is not yet carried out.
+    """Choose how to roll out a release.  A failed trial must undo neither an owner's requirement nor an earlier, pending order.
 
     `has_more`: whether the release has models or policies, which should have their trial.
     """
@@ -159,7 +159,7 @@ def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMo
 
 
 def _adopt_training(description: str, policies: Sequence[ModelPolicy]) -> str:
-    """The description with the weights that these policies were trained for, except for those that the owner has set."""
+    """Add the objective's weights that these policies were trained for to the description.  Weights that the owner has set stay."""
     weights = {f"objective.{name}": value for policy in policies for name, value in asdict(policy.cost_model.objective).items()}
     given = list_values(description)
     return apply_settings(description, [f"{key}={value}" for key, value in weights.items() if key not in given])
@@ -179,7 +179,7 @@ def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel],
 
 
 def _check_models(description: Scenario, models: Sequence[str]) -> None:
-    """A file that is older than a model's release must not remove that model.  A file may also name no model."""
+    """Raise InvalidConfig unless a scenario names the site's models, or none.  An outdated file must not remove a newer model."""
     if set(description.models) not in (set(models), {parse_description("").model}):
         raise InvalidConfig(
             f"the scenario has the models {', '.join(description.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
@@ -187,7 +187,7 @@ def _check_models(description: Scenario, models: Sequence[str]) -> None:
 
 
 def _check_speeds(topology: Topology, full_model_s: float) -> None:
-    """A node that should be faster than its host would not start, and so could not follow a rollback either."""
+    """Raise InvalidConfig if a node would be emulated as faster than its host.  It could neither start nor follow a rollback."""
     for usual, groups in ((topology.device, topology.devices), (topology.edge, topology.edges)):
         for name, group in groups.items():
             if usual.slowdown_for(full_model_s) * group.time_factor < 1:
@@ -224,7 +224,7 @@ def _ensure_privacy(
 
 
 def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:
-    """A move ends an earlier move of either edge."""
+    """The moves of the next release.  A new move ends each earlier move away from its source or its target."""
     if move is None:
         return base.moves
     return (*(one for one in base.moves if one.source not in (move.source, move.target)), move)

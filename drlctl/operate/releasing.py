@@ -19,15 +19,15 @@ from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
 TAKEN_S = 10.0
-"""A controller that runs has taken an order up by then, unless the files are very large."""
+"""Time within which a running controller takes up an order, unless the files are very large."""
 CATCH_UP_S = 15.0
 """Longest wait for the last nodes once a release is in use.  The controller forgets a node that has gone after 10 s."""
 RESTART_S = 120.0
-"""The same for nodes that have gone since then.  A node that starts again with other settings is silent while it loads its models."""
+"""Longest wait for nodes that have disconnected since the release came into use.  A restarting node is silent while it loads models."""
 
 
 class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of an order."""
+    """The result of an order to roll out a release."""
 
     release: int
     result: Literal["everywhere", "in use", "withdrawn"]
@@ -61,7 +61,7 @@ def release_trained(
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
-    """Wait until an order is carried out, or has failed, also through restarts of the controller.  `tell` gets each news once."""
+    """Wait until an order is carried out or has failed, even across restarts of the controller.  `tell` gets each update once."""
     folder = ReleaseFolder(site)
     began_at_s = time.monotonic()
     in_use_at_s: float | None = None
@@ -88,7 +88,7 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
 
 
 def end_of(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0) -> RolloutEnd | None:
-    """What became of an order; None while that is open.  `is_patient`: wait for nodes that are behind or gone."""
+    """The result of an order; None while it has none yet.  `is_patient`: wait for nodes that are behind or gone."""
     view = state.view
     if state.order_id < order.id or view.candidate == order.number:
         return None

@@ -1,4 +1,4 @@
-"""The wait until the machines of a site have confirmed a removal."""
+"""Waits until the machines of a site have confirmed the removal of a member."""
 
 from __future__ import annotations
 

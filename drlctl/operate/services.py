@@ -14,21 +14,21 @@ from drlctl.runtime.host.child import Process
 from drlctl.site.folder import NODE_NAME
 
 START_S = 600.0
-"""Enough to load large models."""
+"""Longest wait for a process to start, in which it can load large models."""
 HEAD_START_S = 4.0
-"""Longest time that a node has the host to itself.  If it has lost its release, it needs the controller."""
+"""Longest time that a node starts alone, before the other processes.  A node that has lost its release needs the controller."""
 
 
 class Unit(NamedTuple):
     """One process of drlctl."""
 
     name: str
-    """Without `drlctl-` and `.service`."""
+    """The unit's name, without `drlctl-` and `.service`."""
     arguments: Sequence[str]
     folder: Path
-    """The only one that it may write."""
+    """The only folder that the process may write to."""
     hidden: Sequence[Path] = ()
-    """Folders in that one which it may not read."""
+    """Subfolders of `folder` that the process may not read."""
 
     @property
     def command(self) -> list[str]:

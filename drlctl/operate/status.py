@@ -35,7 +35,7 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The answers of all processes."""
 
     processes: dict[str, StatusReport | ControllerReport | Silent]
-    """By name.  A process that was given by its address and does not answer has the address as its name."""
+    """Name -> the answer of that process.  A process that was given by its address and does not answer is named by the address."""
     problems: tuple[str, ...]
     """What does not work, the worst first."""
     routes: RouteMap = RouteMap()
@@ -100,7 +100,7 @@ class Questions:
 
 
 def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
-    """The status of these processes, with their own names where they answer."""
+    """Combine the answers of these processes into a status.  A process that answers is listed under its own name."""
     named: dict[str, StatusReport | ControllerReport | Silent] = {}
     for given, report in processes.items():
         if isinstance(report, StatusReport):
@@ -130,7 +130,7 @@ def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) 
 
 
 def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
-    """The map of the devices that were asked, unless a controller knows more."""
+    """The route map from the devices that were asked, or a controller's map if that has more devices."""
     routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
     asked = route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
     told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
@@ -147,7 +147,7 @@ def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:
 
 
 def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
-    """The same for one node; all its requests if it has started again since then."""
+    """A node's report with only the requests that have ended since `before`; with all of them if it has restarted since then."""
     if before is None or before.pid != now.pid:
         return now
     counted = {msgspec.structs.replace(one, num_requests=0): one.num_requests for one in before.decisions}

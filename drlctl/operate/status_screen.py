@@ -55,7 +55,7 @@ def _print_text(lines: Iterable[str], file: TextIO) -> None:
 
 
 def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:
-    """The tiers that were not asked, as the nodes below see them."""
+    """The telemetry of the tiers that were not asked, as the nodes below them report it."""
     nodes = status.nodes.values()
     asked = {node.tier for node in nodes}
     return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
@@ -100,7 +100,7 @@ def _clipped(label: str) -> str:
 
 
 def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
-    """The addresses of the edges that a device knows, if it is the only one; or where the service of an edge is."""
+    """Lines about the edges that a device knows, if it is the only device, or about where an edge has moved its service."""
     if node.moved_to:
         lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"]
     else:
@@ -140,7 +140,7 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _nodes(status: SystemStatus) -> Grid:
-    """Queue, memory and requests of each node, then of tiers that only a node below has told about."""
+    """A table of each node's queue, memory and requests, followed by the tiers that only a node below reports."""
     nodes = status.nodes
     devices = [name for name, node in nodes.items() if node.tier == "device"]
     groups = grouped(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
@@ -173,7 +173,7 @@ def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | No
 
 
 def _links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
-    """The link from each node to the one above, then those that only a node below has told about.  A map of routes has the uplinks."""
+    """A table of each node's link upwards, and of links that only a node below reports.  With `has_map`, uplinks are left out."""
     asked = {node.tier for node in nodes}
     rows = []
     for node in nodes:
@@ -263,7 +263,7 @@ def _controllers(status: SystemStatus) -> list[str]:
 
 
 def _counts(by_reason: dict[str, int]) -> str:
-    """Counts by `by/reason` in words."""
+    """Put counts of decisions into words.  The keys have the form `by/reason`."""
     parts = []
     for key, number in by_reason.items():
         by, _, reason = key.partition("/")

@@ -24,14 +24,14 @@ from drlctl.site.machine import NodeOptions, read_machine
 
 UNIT_DIR = Path("/etc/systemd/system")
 HIDDEN_FOLDERS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
-"""The sandbox replaces these by empty ones."""
+"""The sandbox replaces these folders by empty ones."""
 SEARCH_PATHS = ("PYTHONPATH", "LD_LIBRARY_PATH")
 VARIABLES = (*SEARCH_PATHS, "DRLCTL_ALLOW", "DRLCTL_LOG", "CUDA_VISIBLE_DEVICES")
-"""A unit gets these from the command that installs it."""
+"""The environment variables that a unit inherits from the command that installs it."""
 
 
 def unit_text(unit: Unit, user: str) -> str:
-    """The unit's file.  Of the home folders, it sees its own folder, Python, and what the machine's options name."""
+    """The text of a unit file.  Within the home folders, the unit sees only its folder, Python, and the paths in the machine's options."""
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
@@ -79,7 +79,7 @@ def _may_use_accelerator(options: NodeOptions) -> bool:
 
 
 def install(units: Sequence[Unit], *, starts: bool = True) -> None:
-    """Install the units, enable them, and if it `starts` them, wait until they run.  It asks sudo for the right.  Raises SystemFailure."""
+    """Install and enable the units, with sudo if needed.  With `starts`, also start them and wait until they run.  Raises SystemFailure."""
     for unit in units:
         _as_root("install", "--mode=644", "/dev/stdin", str(UNIT_DIR / unit.file_name), text=unit_text(unit, getpass.getuser()))
         _as_root("systemctl", "enable", "--quiet", unit.file_name)
@@ -90,7 +90,7 @@ def install(units: Sequence[Unit], *, starts: bool = True) -> None:
 
 
 def _restart(name: str) -> None:
-    """If the unit does not start, show its log, which has the reason."""
+    """Restart a unit.  If it does not start, show its log, which has the reason."""
     began_s = time.time()
     try:
         _as_root("systemctl", "restart", "--quiet", name)
@@ -110,6 +110,6 @@ def _as_root(*command: str, text: str = "") -> None:
 
 
 def _words(words: Sequence[object]) -> str:
-    """Quoted for a unit's file.  Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers"."""
+    """Quote words for a unit file.  Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers"."""
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"})
     return " ".join(f'"{str(word).translate(escapes)}"' for word in words)

@@ -34,9 +34,9 @@ from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
 
 PATIENCE_S = 120.0
-"""A process that is silent for so long hangs.  That is enough to import torch on a small board."""
+"""A chooser's process that is silent for this long counts as hung.  The time is enough to import torch on a small board."""
 RESTART_S = 5.0
-"""Shortest time from the last question to a process that has ended, to its next start."""
+"""Least time between the last message to a process that has ended and its restart."""
 MAX_OUTCOMES = 1000
 """Most outcomes that wait for a chooser that is busy."""
 
@@ -52,7 +52,7 @@ def _find_file(target: str) -> str:
 def name_chooser(target: str) -> str:
     """The name by which a release calls a rule, `module:Class`, `FILE.py:Class` or `AGENT.zip`.
 
-    A file counts by its name and its content, in whatever folder it is.  Raises InvalidInput if it cannot be read.
+    A file is identified by its name and content, whatever its folder.  Raises InvalidInput if it cannot be read.
     """
     if not (path := _find_file(target)):
         return target
@@ -97,7 +97,7 @@ class Chooser:
         self._speeds: dict[Tier, TierSpeed] = {}
         self._factors = [1.0] * len(TIERS)
         self.outcomes: deque[Outcome] = deque()
-        """The policy gets them before its next decision."""
+        """Outcomes that the policy observes before its next decision."""
         self._make(decisions, catalogue)
 
     def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
@@ -143,7 +143,7 @@ def _sum_times_s(cost_model: CostModel) -> list[float]:
 
 
 class ChooserProcess:
-    """A Chooser in a child process, which has one question at a time.  The process ends with this object, or with this process."""
+    """A Chooser in a child process, which handles one message at a time.  The child ends with this object, or with this process."""
 
     _is_busy: bool
     """Whether the child has yet to answer the message of `_asked_at_s`."""
@@ -154,7 +154,7 @@ class ChooserProcess:
         self._arguments = (target, decisions, catalogue)
         self._budget_s = budget_s
         self.outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
-        """The policy gets them before its next decision."""
+        """Outcomes that the policy observes before its next decision."""
         self._start()
         try:
             self._receive(PATIENCE_S)

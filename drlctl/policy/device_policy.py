@@ -65,7 +65,7 @@ class RunningPolicy:
         return ""
 
     def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
-        """Choose only what this allows.  A class or an agent keeps its catalogue, and the fallback replaces what is not allowed."""
+        """Choose only what `allowance` permits.  A class or agent keeps its catalogue; the fallback replaces forbidden choices."""
         if allowance == self._allowance:
             return
         self._allowance = allowance
@@ -90,7 +90,7 @@ class RunningPolicy:
         return OwnDecision(decision, reason, time.perf_counter() - started_s)
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Watch drift.  A chooser gets new speeds now, so that the next request need not wait for that."""
+        """Check a report for drift.  A chooser gets new speeds now, so that the next request need not wait for them."""
         speeds = self.fallback.speeds
         self.fallback.read(report, at_s)
         if self._chooser is not None and self.fallback.speeds != speeds:
@@ -170,7 +170,7 @@ class PolicyLoader:
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
-    """A network scores each candidate, so a policy that was trained with more losses can choose among the remaining ones."""
+    """The cost model with only the allowed decisions.  A network scores each candidate, so it can choose among those that remain."""
     allowed = [decision for decision in cost_model.decisions if allowance.allows(manifest, decision)]
     if len(allowed) == cost_model.num_decisions:
         return cost_model

@@ -9,8 +9,8 @@ By default that range is wide (envs/simulation/variation.py), so a link that cha
 Each is the median of the last seconds.  While one is beyond the limit, the queue price decides in place of a bundle's network,
 with the measured speeds of the tiers.  It reads the links from each observation anyway.
 
-A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  Then a tier drifts only if it is not as
-fast as it says.  If the policy was trained for no particular links either, as the generalist, a latency is never beyond the limit.
+A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  A tier then drifts only if it misses its
+reported speed.  If the policy was also trained for no particular links, like the generalist, latency never counts as drift.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ LEAST_SHARE = 0.02
 RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the device does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
-"""A median is of the samples of this time, but of at least and at most so many."""
+"""A median covers the samples of the last WINDOW_S, but at least MIN_SAMPLES and at most MAX_SAMPLES."""
 FOLLOW_S = 2.0
 """Time that a node has to report a new speed, for a cost model that follows it."""
 PROBE_S = 2.0
 """During drift, an unused tier that has drifted, or was never measured, gets a request this often."""
 FIRST_RISK_S, LAST_RISK_S = 5.0, 60.0
-"""The same if that request may be late.  The pause doubles from the first value to the last."""
+"""Pause between probes of a drifted tier that may miss their deadline.  It doubles from the first value to the last."""
 FORGET_S = 150.0
 """A part without a sample for this long counts as not measured."""
 PROBE_EVERY = 10
-"""At most one of so many requests is used for that."""
+"""At most one in this many requests is used to probe a tier."""
 LINK_AGE_S = 30.0
 """Older measurements of a link do not count."""
 NUM_ARRIVALS = 64
-"""The load is measured over so many requests."""
+"""Number of recent requests over which the load is measured."""
 SHORTEST_S = 1e-6
 LINKS: tuple[Part, Part] = ("uplink", "wan")
 CONDITIONS = frozenset({*LINKS, "load"})
@@ -129,11 +129,11 @@ class DriftWatch:
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
         self._has_answered: dict[Part, bool] = {}
-        """At its last request.  If not, it may be far slower than it was measured."""
+        """Whether each part answered its last request.  If not, it may be far slower than it was measured."""
         self._began_at_s: dict[Part, float] = {}
         self._rule: QueuePrice | None = None
         self.drift: tuple[Drift, ...] = ()
-        """The parts with enough samples."""
+        """The drift of each part that has enough samples."""
         self.beyond: frozenset[Part] = frozenset()
         """The parts that are beyond the limit."""
 
@@ -143,7 +143,7 @@ class DriftWatch:
         return self._model
 
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
-        """Take in the speeds of these nodes.  A change takes milliseconds, and the times of that tier are forgotten."""
+        """Update the cost model to these nodes' speeds.  A change takes milliseconds, and clears the samples of that tier."""
         if self._given.speeds is None or nodes == self._nodes:
             return
         self._nodes = nodes
@@ -169,7 +169,7 @@ class DriftWatch:
         return self._rule
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Take in a report."""
+        """Update the drift from a device's report."""
         self.follow(report.nodes)
         origins = report.origins_by_id
         self._now_s = at_s
@@ -248,7 +248,7 @@ class DriftWatch:
             self._rule = None
 
     def __call__(self, observation: Observation) -> Decision:
-        """The rule's decision; during drift now and then one that measures an unused tier.  Raises NoDecision."""
+        """The queue price's decision.  During drift, an occasional request probes an unused tier instead.  Raises NoDecision."""
         self._num_since_probe += 1
         if self.beyond and self._num_since_probe >= PROBE_EVERY:
             fitting = {drift.part for drift in self.drift} - self.beyond
@@ -261,7 +261,7 @@ class DriftWatch:
         return self.rule.decide(observation)
 
     def _using(self, tier: Tier, observation: Observation) -> Decision | None:
-        """The cheapest decision that uses the tier and leaves half of the deadline, unless a miss may be risked."""
+        """The cheapest decision that uses the tier, or None.  Unless a miss may be risked, it takes at most half the deadline."""
         raw = RawState.from_observation(observation)
         predicted = self.rule.predictor.run(raw)
         fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
@@ -281,7 +281,7 @@ class DriftWatch:
 
 
 def link_times(link: LinkView, trained: LinkRange, num_bytes: float, deadline_s: float) -> Times:
-    """The round trip of a payload, and the nearest one that occurred in training.  All that are longer than the deadline are alike."""
+    """A payload's round trip, against the nearest one in training.  All round trips longer than the deadline count as equal."""
     measured_s = _round_trip_s(link, num_bytes)
     shortest_s = 2 * trained.delay_s + num_bytes / trained.highest_bytes_per_s
     longest_s = 2 * max(trained.delay_s, trained.longest_delay_s) + num_bytes / trained.lowest_bytes_per_s

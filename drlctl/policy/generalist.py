@@ -36,7 +36,7 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "relieves_overload", 
 def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
-    If it names none for pictures, they are those for which a build collects evidence.
+    If the scenario names no codecs for pictures, the profile has those for which a build collects evidence.
     """
     codecs = scenario.techniques.picture_codecs
     if codecs == NO_TECHNIQUES.picture_codecs:
@@ -49,8 +49,8 @@ def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
 def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
     """The generalist with a reference profile (runtime/profiling/reference.py), packed.
 
-    Of the scenario, it uses the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
-    No link and no load is drift for it.  `created_at` as in Provenance.
+    From the scenario it takes the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
+    Links and load never count as drift for it.  `created_at` is stored in its Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)
     cost_model = general_cost_model(profile, chosen)
@@ -79,7 +79,7 @@ def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "")
 
 
 def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
-    """A policy for another scenario, or for the reference profile of another version.  `tell` gets a line if the policy was trained.
+    """Adapt a policy to another scenario, or to the reference profile of another version.  `tell` gets a line if the policy was trained.
 
     Trained networks stay.  They score each candidate by its predicted costs, so they fit any catalogue.
     """
@@ -139,7 +139,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
 
 
 def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
-    """The scenario with the model of a reference profile, and without what such a profile has no measurements for."""
+    """The scenario with the model of a reference profile, and only the techniques that such a profile measures."""
     full = profile.variants[profile.full_variant]
     wants_exits = (
         scenario.techniques.early_exit or profile.models or scenario.allowance.watched_share or EXITS in scenario.workload.allow_lossy

@@ -14,7 +14,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
 REFUSAL = "the own policy"
-"""A device's error begins so if it may not or cannot run a chooser.  Waiting does not help then."""
+"""The start of the error of a device that may not or cannot run a chooser.  Waiting does not help then."""
 
 
 class ModelPolicy(NamedTuple):
@@ -23,7 +23,7 @@ class ModelPolicy(NamedTuple):
     bundle: Bundle
     """Its cost model is the catalogue, with which the fallback decides too."""
     chooser: str = ""
-    """As `name_chooser` returns it (choosers.py)."""
+    """The name of the rule, class or agent, from `name_chooser` (choosers.py); empty if the bundle's network chooses."""
     all_decisions: CostModel | None = None
     """With a chooser: the cost model of all allowed decisions, because it may choose outside of the catalogue."""
 
@@ -34,7 +34,7 @@ class ModelPolicy(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """Tells two packed policies apart.  Without a chooser, it is the digest of the bundle."""
+        """A hash that identifies a packed policy.  Without a chooser, it is the digest of the bundle."""
         digest = self.bundle.manifest.digest
         if not self.chooser:
             return digest

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class CallAnswerer:
     """Answers calls one after another.  A new call ends an episode that is being played, because nobody waits for that any more.
 
-    `address`: of the device's node.  `wake` is called when `answers` has one more.  Call `close` at the end.
+    `address`: the address of the device's node.  `wake` is called when an answer is added to `answers`.  Call `close` at the end.
     """
 
     def __init__(self, address: str, allowed_policies: Sequence[str], wake: Callable[[], None]) -> None:
@@ -33,7 +33,7 @@ class CallAnswerer:
         self._present: DeviceCall | None = None
         self._last_answer: list[Frame] = []
         self._players: dict[int, EpisodePlayer] = {}
-        """That of the latest caller."""
+        """Caller -> its episode player.  Only the latest caller has one."""
 
     def take(self, call: DeviceCall, tensors: Sequence[np.ndarray]) -> None:
         """Queue a call.  If it comes twice, it is carried out once and answered twice."""

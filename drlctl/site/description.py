@@ -116,7 +116,7 @@ def list_changes(before: str, after: str) -> dict[str, str]:
 
 
 def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
-    """Those of the dotted keys that match one of the patterns, in which * stands for any text."""
+    """The dotted keys that match one of the patterns, in which * stands for any text."""
     return [key for key in keys if any(fnmatchcase(key, pattern) for pattern in patterns)]
 
 

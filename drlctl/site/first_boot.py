@@ -1,4 +1,4 @@
-"""The token and the options in the image of a card.  Each copy joins at its first start, with a key of its own."""
+"""The token and options stored in an SD card image.  Each copy joins the site at its first start, with a key of its own."""
 
 from __future__ import annotations
 

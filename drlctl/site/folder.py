@@ -41,7 +41,7 @@ def temporary_site_dir() -> Path:
 
 
 def site_dir() -> Path:
-    """The site that other commands mean: the lasting one, unless only that of `drlctl up` runs."""
+    """The site that commands use by default: the lasting one, unless only the temporary site of `drlctl up` is running."""
     if is_occupied(temporary_site_dir().parent) and not is_served(lasting_site_dir()):
         return temporary_site_dir()
     return lasting_site_dir()
@@ -54,7 +54,7 @@ def measured_dir(site: Path) -> Path:
 
 @contextlib.contextmanager
 def occupy(folder: Path, refusal: str) -> Iterator[None]:
-    """Be the one process that runs in a folder, until the block or the process ends.  Raises InvalidConfig with `refusal` if another is.
+    """Lock a folder for this process, until the block or the process ends.  Raises InvalidConfig with `refusal` if another has the lock.
 
     The lock is on the folder itself, so it needs no writable disk.
     """
@@ -97,7 +97,7 @@ def _lock_folder(folder: Path, kind: int) -> Iterator[None]:
 
 
 def describe_disk(folder: Path, error: str) -> str:
-    """The fault of a folder's disk as in Condition; empty if it has none.  `error`: of the last attempt to write."""
+    """A sentence about the fault of a folder's disk; empty if it has none.  `error`: the error of the last attempt to write."""
     with contextlib.suppress(OSError):
         if not os.access(folder, os.W_OK):
             error = "it is read-only or missing"

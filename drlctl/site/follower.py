@@ -29,7 +29,7 @@ from drlctl.site.tokens import MAX_HOSTS
 AGAIN_S = 2.0
 """Time between two looks at the disk and the connection."""
 LONGEST_PAUSE_S = 60.0
-"""Of the search for a controller at its other hosts."""
+"""Longest pause between two searches for a lost controller at its other hosts."""
 
 
 class RunningMember:
@@ -45,24 +45,24 @@ class RunningMember:
 
     @property
     def condition(self) -> Condition:
-        """As its node reports it."""
+        """The machine's membership number and faults, which its node reports."""
         refused = self.refusal and f"is refused by its controller: {self.refusal}"
         return Condition(membership=self.machine.membership.number, faults={"disk": self.disk_fault, "membership": refused})
 
     def follow(self, membership: Membership) -> None:
-        """Use the controller's new word."""
+        """Use a new membership from the controller."""
         self.refusal = ""
         self._use(replace(self.machine, membership=membership))
 
     def leave(self, reason: str) -> None:
-        """The machine was removed.  No change has an odd number, so a controller that forgets the removal notices that."""
+        """Record the machine's removal.  Real memberships have even numbers, so an odd one alerts a controller that has forgotten it."""
         membership = self.machine.membership
         self.follow(replace(membership, number=membership.number | 1))
         self.refusal = reason
         log_state("the controller refuses this machine", {"reason": reason}, "error")
 
     def move(self, host: str) -> None:
-        """The controller answers at another host now."""
+        """Record that the controller now answers at another host."""
         earlier = tuple(dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts]))[:MAX_HOSTS]
         self._use(replace(self.machine, controller_host=host, earlier_hosts=earlier))
         log_state("the controller has another address", {"host": host})
@@ -94,9 +94,9 @@ class RunningMember:
 
 
 class Follower:
-    """Gives a member its memberships.  The same connection brings calls from the controller's host.  Call `close` at the end.
+    """Fetches a member's memberships from the controller, and takes calls over the same connection.  Call `close` at the end.
 
-    `on_saved` is called again and again while the disk has the member's state.
+    `on_saved` is called repeatedly for as long as the member's state is saved on the disk.
     """
 
     def __init__(self, member: RunningMember, on_saved: Callable[[], None]) -> None:
@@ -104,7 +104,7 @@ class Follower:
         self._on_saved = on_saved
         self._is_closing = False
         self._dealers: dict[str, Dealer] = {}
-        """By host.  There are several only during a search."""
+        """Host -> connection to the controller.  There are several only during a search."""
         self._may_search = not has_members(member.folder.parent)  # the node beside the controller keeps the address of `init`
         self._pause_s = AGAIN_S
         self._search_at_s = time.monotonic() + GLANCE_S
@@ -179,7 +179,7 @@ class Follower:
 
 
 def make_query(machine: Machine) -> MembershipQuery:
-    """The question of a running node.  A server also tells where it is now."""
+    """The membership query of a running node.  A server adds its present address."""
     query = MembershipQuery(request_id=0, number=machine.membership.number)
     if machine.membership.tier == "device":
         return query

@@ -39,10 +39,10 @@ DEVICE_LISTEN = "tcp://127.0.0.1:7001"
 ANSWER_S = 20.0
 """Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
 GLANCE_S = 4.0
-"""The same for a machine that has joined before, and can start without the controller.  Also the shortest wait for the other
+"""Longest wait for the controller if the machine has joined before, and so can start without it.  Also the shortest wait for the other
 addresses if one has refused the machine."""
 MAX_REFUSALS = 2
-"""A controller refuses a key that it does not know by closing the connection.  Once, that may have another cause."""
+"""A key counts as refused after this many closed connections.  A controller refuses that way, but one close may have another cause."""
 
 
 class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,9 +56,9 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     data: dict[str, str] | None = None
     networks: tuple[str, ...] | None = None
     train_on: str | None = None
-    """These three are as in TrainingAccess."""
+    """`data`, `networks` and `train_on` set the fields of the same names in the node's TrainingAccess."""
     allowed_policies: tuple[str, ...] | None = None
-    """As in NodeConfig."""
+    """The classes and agents that the operator allows to decide on this device."""
     code_dir: str | None = None
     """The folder in which the operator has allowed code.  A service imports it from there too."""
     servers: tuple[str, ...] | None = None
@@ -72,7 +72,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.allowed_policies or self.networks) or any(path.startswith(DATASET) for path in (self.data or {}).values())
 
     def changed(self, given: NodeOptions) -> NodeOptions:
-        """These options, with those that are given."""
+        """A copy of these options, in which each option of `given` that is not None replaces the present one."""
         return replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
 
 
@@ -81,7 +81,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
     controller_key: str
     controller_host: str
-    """The one at which it has last reached the controller."""
+    """The host at which the machine last reached the controller."""
     controller_port: int
     membership: Membership
     options: NodeOptions = NodeOptions()
@@ -131,14 +131,14 @@ def everywhere(port: int) -> str:
 
 
 def read_machine(folder: Path) -> Machine | None:
-    """None if the machine has not joined.  Raises InvalidConfig."""
+    """Read a machine's file; None if the machine has not joined.  Raises InvalidConfig."""
     return read_with_spare(
         folder / MACHINE_NAME, Machine, "a machine of a site", InvalidConfig, f"remove {folder}, and join with a new token"
     )
 
 
 def save_machine(folder: Path, machine: Machine) -> None:
-    """Write its file.  Raises OSError."""
+    """Write the machine's file and its spare copy.  Raises OSError."""
     write_with_spare(folder / MACHINE_NAME, encode_json(machine))
 
 
@@ -170,7 +170,7 @@ def own_key(folder: Path) -> OwnKey:
 
 
 def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
-    """Join the token's site with a new key, unless the machine is a member.  `host`: of the controller, in place of the token's.
+    """Join the token's site with a new key, unless the machine is a member.  `host` overrides the controller's hosts in the token.
 
     A machine that joins again keeps its options, and its name unless one is given.
     Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
@@ -211,7 +211,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
 
 
 def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: float) -> Machine:
-    """The new key is on the disk before the controller hears of it, so that an interrupted attempt can be repeated with the same token."""
+    """Join with a new key, which is saved before the controller sees it, so that an interrupted attempt can reuse the token."""
     attempt = folder / "joining"
     own = own_key(attempt)
     known = read_machine(folder)

@@ -27,16 +27,16 @@ from drlctl.site.tokens import MAX_HOSTS, to_sign
 MEMBERS_NAME = "members.json"
 MAX_CHANGES = 10_000
 REMEMBERED_S = 7 * 86400.0
-"""Time after its expiry in which the holder of a token still hears why it does not work."""
+"""Time after a token's expiry during which its holder is still told why it does not work."""
 CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
-"""Of the controller's key on every machine."""
+"""The roles of the controller's key on every machine."""
 ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
     ("device", "edge"): ("edge",),
     ("edge", "device"): ("peer",),
     ("edge", "edge"): ("edge",),
     ("cloud", "edge"): ("peer",),
 }
-"""(Tier of a machine, tier of another) -> the roles of the other one there."""
+"""(Tier of a machine, tier of a peer) -> the roles that the peer has on that machine."""
 ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
 ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {"client": ("client",), "trainer": ("client", "trainer")}
 """Kind of a person -> the roles of its key on every machine."""
@@ -75,9 +75,9 @@ class Members(msgspec.Struct, kw_only=True):
     listen: str
     """Address of the controller."""
     http: str
-    """HOST:PORT of its pages."""
+    """HOST:PORT of the controller's pages."""
     hosts: tuple[str, ...] = ()
-    """Names of its host for tokens; empty: the addresses of that host."""
+    """Names of the controller's host, for tokens; empty: the addresses of that host."""
     has_open_pages: bool = False
     """Whether the pages have neither HTTPS nor a password, as in `drlctl up`.  Only this host may then reach them."""
     machines: list[Member] = []
@@ -90,15 +90,15 @@ class Members(msgspec.Struct, kw_only=True):
     changes: list[int] = []
     """The numbers of the last changes.  They rise in random even steps, so a restored site repeats none of those that it has lost."""
     removed_after: int = -1
-    """The number before the last removal."""
+    """The number of the last change before the last removal."""
     ahead: dict[str, int] = {}
-    """Name of a machine that knows a lost change -> its number."""
+    """Name of a machine that knows a change which the site has lost -> the number of that change."""
     given_up: list[int] = []
     """The numbers of the lost changes that the owner has given up."""
 
     @property
     def number(self) -> int:
-        """That of the last change."""
+        """The number of the last change; 0 if there was none."""
         return self.changes[-1] if self.changes else 0
 
     @property
@@ -171,7 +171,7 @@ class Members(msgspec.Struct, kw_only=True):
         return invitation
 
     def invite(self, invitation: Invitation, now_s: float) -> None:
-        """Add a token, and forget those that expired long ago.  Those of people stay, so that the owner sees who has a key."""
+        """Add a token, and forget long-expired ones.  The tokens of people stay, so that the owner sees who has a key."""
         of_people = {person.token for person in self.people}
         kept = [one for one in self.invitations if now_s < one.expires_at_s + REMEMBERED_S or one.id in of_people]
         self.invitations = [*kept, invitation]
@@ -212,7 +212,7 @@ class Members(msgspec.Struct, kw_only=True):
         ]
 
     def membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
-        """What a machine may know of the site."""
+        """The membership of a machine: the part of the site that it may know."""
         if machine.tier not in TIERS:
             return Membership(name=machine.name, tier=machine.tier)
         roles_of_peers = ROLES_OF_PEERS | (ROLES_ON_DIRECT_ROUTE if has_direct_route else {})
@@ -244,7 +244,7 @@ def token_id(key: str) -> str:
 
 
 def time_text(at_s: float) -> str:
-    """The minute in UTC."""
+    """A time in UTC, to the minute."""
     return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
@@ -263,7 +263,7 @@ def read_members(folder: Path) -> Members:
 
 @contextlib.contextmanager
 def changing_members(folder: Path) -> Iterator[Members]:
-    """The members under a lock.  Unless the block fails, changes are saved, and the keyring follows.  Raises InvalidConfig and OSError."""
+    """Yield the members under a lock.  Unless the block fails, save changes and update the keyring.  Raises InvalidConfig and OSError."""
     read_members(folder)  # a folder without a site gets no lock file
     path = folder / MEMBERS_NAME
     with locked(folder / ".members.lock"):

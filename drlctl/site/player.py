@@ -45,14 +45,14 @@ from drlctl.runtime.transport.sockets import Context
 
 SPLIT = "test"
 MAX_BYTES = 128 << 20
-"""Of an order or an answer.  It limits the memory that the inputs of an episode take on a device."""
+"""Largest size of an order or an answer.  It limits the memory that the inputs of an episode take on a device."""
 
 
 class LoadEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The requests of one device in an episode."""
 
     scenario: Scenario
-    """The device opens none of the files that it names."""
+    """The episode's scenario.  The device opens none of the files that it names."""
     profile: Profile
     manifest: Manifest
     examples: bytes
@@ -65,13 +65,13 @@ class LoadEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Asks the device to play the loaded episode with a policy of its own making."""
+    """Asks the device to build a policy itself, and to play the loaded episode with it."""
 
     seed: int
     policy: str | Decision | BundleFiles | None
     """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price with the factors of `catalogue`."""
     decisions: CostModel
-    """Of all allowed decisions."""
+    """The cost model of all allowed decisions."""
     catalogue: CostModel
     device: int
     """Index of the device in the episode."""
@@ -175,7 +175,7 @@ class EpisodePlayer:
         )
 
     def _play(self, system: LiveSystem, order: PlayEpisode) -> PlayedEpisode | None:
-        """Each policy gets the speeds that this device sees, as a released one does."""
+        """Play the loaded episode.  Like a released policy, the policy gets the speeds that this device sees."""
         speeds = reported_speeds(self._ask_status().telemetry, order.catalogue.model_version)
         decisions = at_speeds(order.decisions, speeds)
         catalogue = at_speeds(order.catalogue, speeds)

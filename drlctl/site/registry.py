@@ -1,7 +1,7 @@
 """The part of the controller that admits machines, tells them their peers, and knows which change each has confirmed.
 
-A machine with a number that the site never had is ahead: the controller was restored from a backup.
-Such a machine gets neither peers nor releases until the owner gives the lost changes up.
+A machine whose membership has a number that the site does not know is "ahead": the controller was restored from a backup.
+Such a machine gets neither peers nor releases until the owner gives up the lost changes.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ class SiteFacts(NamedTuple):
     """What the members depend on, beside the owner's commands."""
 
     release: str = ""
-    """The hash of the one in use."""
+    """The hash of the release in use."""
     has_direct_route: bool = False
-    """Whether it lets devices send requests straight to the cloud."""
+    """Whether that release lets devices send requests straight to the cloud."""
     silent_clouds: frozenset[str] = frozenset()
 
 
@@ -67,13 +67,13 @@ class Registry:
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
         """Key of a machine -> its latest connection, the question on it, and the host from which that came."""
         self._due: set[str] = set()
-        """The keys of the followers that are yet to be told."""
+        """The keys of the machines that have yet to be sent their new membership."""
         self._confirmed: dict[str, int] = {}
-        """Key of a machine -> the number that it has."""
+        """Key of a machine -> the number of the membership that it has confirmed."""
         self._state: object = None
-        """Of the files when they were read; None if they must be read and completed again."""
+        """The state of the files when they were last read; None if they must be read and completed again."""
         self._is_incomplete = False
-        """Whether that is due at the next `follow`."""
+        """Whether the next `follow` must mark the files to be read and completed again."""
         self._facts = SiteFacts()
         self.members = Members(listen="", http="")
         self._hosts: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ class Registry:
         self._read()
 
     def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused | None:
-        """None for a machine that is ahead.  `source`: the host from which the question came; empty if that is the controller's own."""
+        """Answer a query; None for a machine that is ahead.  `source`: the sender's host; empty if that is the controller's own."""
         self.refresh()
         try:
             if isinstance(query, JoinQuery):
@@ -105,7 +105,7 @@ class Registry:
         return membership
 
     def confirm(self, key: str, number: int) -> None:
-        """A machine has the membership with this number."""
+        """Record that a machine has the membership with this number."""
         if number and number != self._confirmed.get(key):
             self._confirmed[key] = number
             self._is_incomplete |= self.is_ahead(key)
@@ -115,12 +115,12 @@ class Registry:
         return self.members.has_lost(self._confirmed.get(key, 0))
 
     def list_unconfirmed(self) -> dict[Tier, list[str]]:
-        """As in ControllerReport."""
+        """Tier -> the names of its first few machines that have not confirmed the last removal."""
         done = {key for key, number in self._confirmed.items() if self.members.has_made(number) and number > self.members.removed_after}
         return {tier: [one.name for one in self.members.machines if one.tier == tier and one.key not in done][:MAX_NAMED] for tier in TIERS}
 
     def find_problems(self, heard: Collection[str]) -> Iterator[Problem]:
-        """`heard`: the names of the machines that report."""
+        """The problems of the members and of the controller's disk.  `heard`: the names of the machines that report."""
         is_overdue = time.monotonic() - self._changed_at_s > CONFIRM_S
         for machine in self.members.machines:
             name = machine.name
@@ -135,7 +135,7 @@ class Registry:
             yield blame("disk", "controller", fault)
 
     def refusal(self, sender: Holder, message: Message) -> str:
-        """Why a key may not send another message to the controller; empty if the site has nothing against it."""
+        """Why this sender may not send this message to the controller; empty if it may."""
         if sender.key not in self._by_key and sender.key in self.members.removed:
             return REMOVED
         if not sender.is_trusted:

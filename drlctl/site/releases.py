@@ -1,4 +1,4 @@
-"""The releases in a site's folder, what the operator has ordered, and how far the controller is with that.
+"""The releases in a site's folder, the operator's last order, and the controller's progress with that order.
 
 releases/NUMBER.json     a signed release
 releases/order.json      the operator's last order; commands write it
@@ -40,14 +40,14 @@ from drlctl.site.folder import RELEASES_NAME
 
 RESTORE_FILE = "restore it from a backup, or from the folder files/ of a device"
 NUM_KEPT = 5
-"""The files of so many of the newest releases stay, and of so many that were in use."""
+"""Number of the newest releases whose files are kept.  As many releases that were in use are kept too."""
 
 RolloutMode = Literal["trial", "direct", "back"]
 """How a release comes into use: after a trial, as soon as the nodes hold it, or as a rollback."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """The operator wants a release in use.  If it is in use, a candidate is withdrawn."""
+    """The operator's order to bring a release into use.  If it is in use already, the order withdraws the candidate."""
 
     id: int
     """Counts the orders."""
@@ -59,11 +59,11 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     """All that a controller needs to go on after a restart."""
 
     order_id: int = 0
-    """Of the last order that it has taken up."""
+    """The id of the last order that the controller has taken up."""
     earlier: tuple[int, ...] = ()
     """The releases to which rollbacks lead, the next one last."""
     mode: RolloutMode = "direct"
-    """That of the candidate."""
+    """The rollout mode of the candidate."""
     trial: msgspec.Raw = msgspec.Raw(b"null")
     """The candidate's TrialState."""
     view: RolloutView = RolloutView()
@@ -83,7 +83,7 @@ class ReleaseFolder:
     # ------------------------------------------------------------ reading
 
     def numbers(self) -> list[int]:
-        """Of all releases, the newest last."""
+        """The numbers of all releases, the newest last."""
         return sorted({int(path.stem) for path in self.path.glob("*.*") if path.stem.isascii() and path.stem.isdigit()})
 
     def read(self, number: int, signers: frozenset[str] | None = None) -> StoredRelease:
@@ -107,7 +107,7 @@ class ReleaseFolder:
         return StoredRelease(release, _file_of("release", data))
 
     def readable(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
-        """Those of these releases that are intact."""
+        """Read the releases with these numbers, and skip damaged ones."""
         for number in numbers:
             with suppress(InvalidRelease):  # whoever needs a damaged one gets the error
                 yield self.read(number)
@@ -141,11 +141,11 @@ class ReleaseFolder:
         return data
 
     def last_order(self) -> Order | None:
-        """None if there was none.  Raises InvalidRelease."""
+        """The operator's last order; None if there was none.  Raises InvalidRelease."""
         return read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
 
     def state(self) -> RolloutState:
-        """As the controller has last saved it.  Raises InvalidRelease."""
+        """The state of the rollout, as the controller last saved it.  Raises InvalidRelease."""
         fix = "if you remove it and rollout.spare, the controller starts with the release that was ordered last"
         return read_with_spare(self.state_path, RolloutState, "a rollout", InvalidRelease, fix) or RolloutState()
 
@@ -250,7 +250,7 @@ def site_key(site: Path) -> OwnKey:
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:
-    """Order the way back: to the release in use if another is on its way or has failed, else to the one before.
+    """Order a rollback: to the release in use if another is being rolled out or has failed, else to the previous one.
 
     Raises InvalidRelease and NotStored.
     """

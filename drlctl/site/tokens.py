@@ -23,9 +23,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     """The content of a token."""
 
     tier: MemberKind
-    """For people.  The controller's own record decides."""
+    """Only informs the user.  The controller's own record of the token decides the tier."""
     controller: _Key
-    """Its public key."""
+    """The controller's public key."""
     hosts: Annotated[tuple[Host, ...], msgspec.Meta(min_length=1, max_length=MAX_HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     seed: _Key
@@ -56,7 +56,7 @@ def decode_token(text: str) -> Token:
 
 
 def to_sign(token_key: str) -> bytes:
-    """What a machine signs when it joins with the token of this public key.  With a prefix, because keys sign other things too."""
+    """The bytes that a machine signs to join with the token of this public key.  They have a prefix, because keys sign other things too."""
     return f"drlctl join {token_key}".encode()
 
 

@@ -43,11 +43,11 @@ NUM_EPISODES = {"compiled": 300, "event-driven": 50}
 MAX_TIMESTEPS = 300_000
 """Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
 NUM_ENVS = 256
-"""As for a million decisions.  With the 64 that `drlctl train` takes for fewer, each decision takes twice as long."""
+"""Parallel environments, as for a million decisions.  With the 64 that `drlctl train` takes for fewer, training is half as fast."""
 NUM_EVALUATIONS = 4
 """Evaluations on held-out episodes during the training.  `drlctl train` makes ten."""
 LEFT_OUT = ("generalist", "queue-price")
-"""Training begins with the generalist, and the queue price takes part with its tuned factors."""
+"""Heuristics that the demo skips: training begins with the generalist, and the queue price takes part with its tuned factors."""
 NUM_LIVE_EPISODES = 2
 MAX_REPEATS = 1
 """Live episodes that may be repeated because of steal time."""
@@ -110,7 +110,7 @@ def quickened(scenario: Scenario) -> Scenario:
 
 
 def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
-    """Run all steps; `quick`: see `quickened`.  If a step raises, the run's folder keeps the results so far."""
+    """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
     scenario = quickened(scenario) if quick else shortened(scenario)
     note(*scenario.topology.emulation_notice(), *training_notice(scenario))

@@ -33,7 +33,7 @@ NUM_ECHOES = 200
 ECHO_TIMEOUT_S = 2.0
 MIN_CORES = 2
 MIN_FREE_BYTES = 2 * 1024**3
-"""The demo's four processes and the training take about half of this."""
+"""Least free memory.  The demo's four processes and the training take about half of this."""
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,7 +83,7 @@ def _packages(extra: str) -> Check:
 
 
 def _inference() -> Check:
-    """Several packages contain ONNX Runtime, each with other execution providers."""
+    """Check ONNX Runtime by importing it, because several packages contain it, each with other execution providers."""
     try:
         import onnxruntime as ort
     except ImportError as exc:

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from drlctl.workflows.training.policy_training import Trained, Training
 
 TAU_NAME = "tau"
-"""Of the subfolder of a run with the job's world and the results for tau."""
+"""Name of the run's subfolder with the job's world and the results for tau."""
 HELD_OUT_REQUESTS = 60_000
-"""Limits the held-out episodes if they are long.  Those of a usual training have about as many."""
+"""Limit on the requests of all held-out episodes, which matters if they are long.  A usual training has about as many."""
 MOST_EPISODES = 256
-"""Limits the steps of a training if episodes are short.  `train` multiplies them for tau."""
+"""Limit on a training's steps, in episodes, which matters if they are short.  `train` multiplies the steps for tau."""
 
 
 def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> list[Trained]:

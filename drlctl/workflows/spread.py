@@ -38,13 +38,13 @@ class Part(NamedTuple):
     name: str
     """For progress lines; may be empty if there is only one part."""
     argument: Any
-    """What the function needs.  It has to be picklable."""
+    """The function's input for this part.  It has to be picklable."""
     folder: Path | None = None
     """Where the part writes its files; None if it writes none."""
 
 
 Function = Callable[[Part, Progress], Result]
-"""Does one part.  It has to be importable by its name, and in time reports its progress."""
+"""A function that runs one part and reports its progress as it goes.  It has to be importable by its name."""
 
 
 class News(NamedTuple):
@@ -84,7 +84,7 @@ def spread(
 
 
 class _Shares:
-    """The progress of the whole from that of its parts."""
+    """Combines the progress of all parts into one overall progress."""
 
     def __init__(self, progress: Progress, num_parts: int) -> None:
         self._progress = progress

@@ -46,9 +46,9 @@ _NUM_DRAWN_FIRST = 7
 """The factors of the first 7 terms are drawn before the prices, and those of later terms after them.  So a new term changes no other
 random number, and no catalogue of a scenario in which it has no weight."""
 _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
-"""Of device, edge and cloud, for machines that are not known."""
+"""Slowdown factors of device, edge and cloud that a catalogue for unknown machines covers."""
 _LARGER_FILES = (1.0, 10.0, 100.0)
-"""An application's pictures may be so many times larger than the model's examples."""
+"""Factors by which an application's picture files may be larger than the model's examples."""
 _UNREACHABLE_COST = 1e9
 TINY_COST = 1e-9
 
@@ -61,7 +61,7 @@ def decisions_digest(decisions: Sequence[Decision]) -> str:
 def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
     """The cost model of at most `limit` of the decisions, in their order.  The same arguments give the same catalogue.
 
-    The catalogue always contains those of `always_included`.  Raises InvalidInput if `limit` is smaller than their number.
+    The catalogue always contains the decisions from `always_included`.  Raises InvalidInput if `limit` is smaller than their number.
     """
     always = always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
@@ -77,9 +77,9 @@ def _chosen(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, 
 
 
 def catalogue_for_any_machines(cost_model_all: CostModel, subsets: Sequence[Sequence[int]] = (), samples: int = 100) -> CostModel:
-    """`build_catalogue` for unknown speeds and sizes of pictures, with `samples` states for each of many combinations of them.
+    """Build a catalogue for unknown machine speeds and picture sizes, from `samples` states for each of many combinations of them.
 
-    `subsets`: growing sets of indices.  A device may be limited to one of them, so each gets its share of the places.
+    `subsets`: growing sets of decision indices.  A device may be limited to one of them, so each gets a share of the catalogue.
     """
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all

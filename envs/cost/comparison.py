@@ -1,4 +1,4 @@
-"""Ended requests beside their predictions: expected and measured times, and the cost."""
+"""Compares ended requests with their predicted times, and computes their cost."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome, Part
 
 MAX_PREDICTORS = 256
-"""Decisions whose predictors are kept."""
+"""Largest number of cached predictors, one per decision."""
 
 
 class Times(NamedTuple):
@@ -40,7 +40,7 @@ class RequestComparer:
 
         A request that missed its deadline has no times of tiers.  If it should have needed less than half of the deadline, its tiers
         share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
-        On a tier with several cores, any time between that with all threads and that with one is as expected.
+        On a tier with several cores, any time between the multi-threaded and the single-threaded time counts as expected.
         """
         seen = self._seen_on_direct_route(observation, ended.decision)
         if seen is None:
@@ -50,7 +50,7 @@ class RequestComparer:
         return {"cloud" if part == "edge" else part: each for part, each in times.items()}
 
     def _seen_on_direct_route(self, observation: Observation, decision: Decision | None) -> Decision | None:
-        """The decision as the policy has seen it, with the cloud as its edge; None if the request took another route."""
+        """For a request that went straight to the cloud, the decision as the policy saw it: with the cloud as its edge.  Else None."""
         ends = self.cost_model.exit_ends
         if decision is None or observation.nodes[2].reachable or not 0 <= decision.exit < len(ends):
             return None

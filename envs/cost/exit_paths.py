@@ -73,7 +73,7 @@ def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -
 def decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
     """Indices of the tiers that decode a picture file on an exit path of `end` stages.  The tiers before the last send it as it came.
 
-    That is the first one that computes, and in a task each one.  It is only the device if that encodes the picture anew.
+    The first tier that computes decodes the file; in a task, each tier that computes does.  With a picture codec, only the device does.
     """
     if is_for_pictures(decision.codec):
         return [0]

@@ -1,4 +1,4 @@
-"""The part of the queue price for devices that share servers.  Without it, all of them use the server that looked best in its last report.
+"""The part of the queue price for devices that share servers.  Without it, all devices use the server whose last report looked best.
 
 For the edge, the wan and the cloud, a decision pays
 
@@ -8,8 +8,8 @@ because those jobs, and the ones that follow them, wait that much longer.  Serve
 So a price rises until enough devices go elsewhere.
 
 Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
-In a crowd, which is many requests of other devices, it pays more for its own queue and for that of the edge.  The risk is highest when a
-crowd starts at once, so a device's first requests pay most for it.
+A crowd is a large number of requests from other devices.  In a crowd, a decision pays more for the queues of the device and the edge.
+The risk of a miss is highest when a crowd starts at once, so a device's first requests pay most for that risk.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """
@@ -27,19 +27,19 @@ from drlctl.envs.scenario import FleetFactors
 from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
-"""The prices of a crowd count half if the other devices have so many requests within one deadline."""
+"""Number of other devices' requests within one deadline at which the extra prices of a crowd reach half their maximum."""
 CROWD_QUEUE_FACTORS = (0.6, 0.0, 9.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
 CROWD_FIRST_MARGIN = 4.0
 """The first margin of FleetFactors rises by this times the square of the crowd.
 All these constants did best on average in 20 simulated fleets."""
 FIRST_REQUESTS = 10.0
-"""The first margin falls by a factor of e with so many requests."""
+"""Number of requests over which the extra margin of a device's first requests falls by a factor of e."""
 _NO_MARGIN_S = 1e-9
 
 
 def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
-    """[N] from 0 for a device that is alone to 1 for an endless crowd.  It assumes that the others have as many requests as this one."""
+    """[N] the crowd level, from 0 for a lone device to 1 for an endless crowd.  Assumes that all devices have this one's request rate."""
     if raw.contention is None:
         return np.zeros(len(raw))
     own_per_s = np.maximum(np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S))
@@ -49,7 +49,7 @@ def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
 
 
 def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
-    """[N] the margin as a share of the deadline; 0 without other devices.  `factors` as in FleetPrice."""
+    """[N] the safety margin as a share of the deadline; 0 without other devices.  `factors` holds the fields of FleetFactors."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = ((factors[3] + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
@@ -64,10 +64,10 @@ class FleetPrice:
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
         self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
-        """Those of the cost model."""
+        """[5, 1] the cost model's fleet factors, or the default ones."""
 
     def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
-        """[D, N] the seconds that other devices lose."""
+        """[D, N] the seconds of extra waiting that each decision causes to other devices."""
         if raw.contention is None:
             jobs = np.zeros((3, len(raw)))
         else:

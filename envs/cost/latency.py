@@ -53,7 +53,7 @@ LINEAR = (
     "device_late", "uplink_late", "edge_late", "wan_late", "cloud_late", "latency_s",
     "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed",
 )  # fmt: skip
-"""Names of the linear terms; see `linear_terms`."""
+"""Names of the terms that `linear_terms` has coefficients for, in its order."""
 
 MIN_RATE_BYTES_PER_S = 1.0
 """Lower limit of estimated link rates, as in runtime/transport/link_rates.py."""
@@ -96,7 +96,7 @@ class Inputs:
         self._times = self._span("edge_time", "device_time")
         self._squared = self._span("squared_edge", "squared_device")
         self.has_machines = False
-        """Whether the states have other machines than the cost model."""
+        """Whether the states describe machines that differ from the cost model's."""
         self._raw = self._span(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._span("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._span("cloud_busy", "device_busy")
@@ -215,7 +215,7 @@ def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatA
 
 
 def tensor_terms(cost_model: CostModel) -> FloatArray:
-    """What to add to the terms of a file if the input is tensors of that size, float64 [3, LINEAR, V, COLUMNS].
+    """Corrections to the terms of a picture file if the input is tensors of the same size, float64 [3, LINEAR, V, COLUMNS].
 
     They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.  Tensors are not decoded, and they are so
     much larger than files that the derivative of the imposed delays would not do.
@@ -235,7 +235,7 @@ def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArra
 
 
 def _time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
-    """How many times as long a computation takes on a tier as the cost model says: on another machine, and with one thread."""
+    """The ratio of a tier's compute time to the cost model's.  It accounts for another machine, and for one thread under backlog."""
     return row["one" if tier == "cloud" else f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
 
 

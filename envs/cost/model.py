@@ -52,7 +52,7 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
 
     def slowed(self, factors: Sequence[float]) -> FileInputs:
-        """The same with the times of device, edge and cloud multiplied by these factors."""
+        """A copy with the decoding times of device, edge and cloud multiplied by these factors."""
         per_byte = tuple(factor * value for factor, value in zip(factors, self.decode_s_per_byte, strict=True))
         fixed = self.decode_s and tuple(factor * value for factor, value in zip(factors, self.decode_s, strict=True))
         return msgspec.structs.replace(self, decode_s_per_byte=per_byte, decode_s=fixed)
@@ -96,13 +96,13 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Measured without load."""
     wan: LinkProfile
     uplink_down_bytes_per_s: float = 0.0
-    """Only older bundles have this and the next, and their digests contain them."""
+    """Only older bundles have this field and `wan_down_bytes_per_s`.  Their digests include both."""
     wan_down_bytes_per_s: float = 0.0
     objective: Objective
     compute_power: ComputePower
     radio_power: RadioPower
     peer_timeout_s: float = 0.0
-    """Only older bundles have it, and their digests contain it."""
+    """Only older bundles have this field.  Their digests include it."""
     deadline_s: float
     """Deadline of the scenario's workload.  Each observation has its own."""
     # The remaining fields are not in the JSON if they have their defaults, so that bundles keep their digests.
@@ -113,7 +113,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     similarity: tuple[float, ...] = ()
     """[D] structural similarity between a picture and what can be rebuilt of it from the sent data; empty: not measured."""
     joules: tuple[float, ...] = ()
-    """[V] energy from a table, of all tiers that it has energies of; empty: the device's, from `compute_power` and `radio_power`."""
+    """[V] energy summed over the tiers in an energy table; empty: use the device's energy, from `compute_power` and `radio_power`."""
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     fleet_factors: FleetFactors | None = None
@@ -121,23 +121,23 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     relieves_overload: bool = False
     """Whether the device's price falls when it is overloaded.  Factors that are tuned for the load need no such help."""
     link_ranges: tuple[LinkRange, ...] = ()
-    """Of uplink and wan.  Links that leave them have drifted (drlctl/policy/drift.py); empty: unknown."""
+    """The expected ranges of uplink and wan.  A link outside its range has drifted (drlctl/policy/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0
     """Mean time between two requests in the heaviest bursts of training.  A much shorter one is drift; 0: unknown."""
     heartbeats_keep_radio_awake: bool = False
-    """Whether they come within the radio's tail, so that no decision changes the energy of promotion and tail."""
+    """Whether heartbeats come within the radio's tail time, so that no decision changes the energy of promotion and tail."""
     model_version: str = ""
-    """As in the profile."""
+    """Version of the profiled model; empty: unknown."""
     tier_cores: tuple[Cores, Cores, Cores] | None = None
-    """Of device, edge and cloud; None: each has one."""
+    """The cores of device, edge and cloud; None: each has one."""
     speeds: tuple[Speed, Speed, Speed] | None = None
-    """As in the profile.  With them, devices fit the times to the speeds that the nodes report (envs/cost/speeds.py)."""
+    """The speeds of the profiled device, edge and cloud.  Devices use them to fit the times to reported speeds (envs/cost/speeds.py)."""
     models: tuple[str, ...] = ()
-    """Of a task: the model of each exit."""
+    """For a task, the name of the model at each exit; else empty."""
     late_error: tuple[float, ...] = ()
-    """[V] of a task: the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
+    """[V] for a task, the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
     reference_s: tuple[tuple[str, tuple[float, ...]], ...] = ()
-    """Variant -> reference seconds of each stage and then of each head.  Only with them, it follows the speeds of single stages."""
+    """Variant -> reference seconds of each stage and then of each head.  Needed to fit the times to the speeds of single stages."""
     has_prices: bool = False
     """Whether goals add prices to the objective, so that a catalogue needs frugal decisions too."""
 
@@ -181,7 +181,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return self.tier_cores[TIERS.index(tier)]
 
     def fits_version(self, version: str) -> bool:
-        """Whether it is for this version of the model.  An unknown version fits every other."""
+        """Whether the cost model is for this version of the model.  An unknown version fits every other."""
         return version == self.model_version or not version or not self.model_version
 
     def _check_exits(self) -> None:
@@ -204,7 +204,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @property
     def num_decisions(self) -> int:
-        """D."""
+        """The number of decisions, called D in array shapes."""
         return len(self.decisions)
 
     def find(self, decision: Decision) -> int:
@@ -233,7 +233,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @property
     def num_exit_paths(self) -> int:
-        """V.  It is D if no decision has early exit."""
+        """The number of exit paths, called V in array shapes.  It equals D if no decision has early exit."""
         return len(self.exit_path_decision)
 
     @cached_property
@@ -299,7 +299,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return np.array([float(decision.cuts[0] < self.exit_ends[decision.exit]) for decision in self.decisions])
 
     def slowed(self, factors: Mapping[Tier, float]) -> CostModel:
-        """The cost model of `Profile.slowed`, for a device or controller, which has no profile."""
+        """A copy with each tier's times multiplied by its factor.  It serves devices and controllers, which have no profile to scale."""
         times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(self, f"{tier}_s")) for tier in TIERS}
         files = self.files and self.files.slowed([factors[tier] for tier in TIERS])
         return msgspec.structs.replace(self, files=files, **times)

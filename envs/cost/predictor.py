@@ -22,7 +22,7 @@ over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
 The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
-A late cascade also ends then, but with the answer of its first model, if the device has computed that in time.
+A late cascade also ends at its deadline.  It returns the answer of its first model, if the device has computed that answer in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
@@ -73,17 +73,17 @@ OVERLOAD, OVERLOAD_POWER = 2.0, 4
 """A device is overloaded if it gets this many times the requests that its fastest decision could answer.  The untuned price of that
 decision then falls with this power of the load.  These were the best of four pairs in 41 simulated worlds."""
 BEYOND_FASTEST = 3.0
-"""The untuned factor on the rest of the delay that a slower decision imposes on the device."""
+"""Default factor on the delay that a decision imposes on the device beyond the delay that the fastest local decision imposes."""
 DELAY_SHARE, MISSES_PER_DEADLINE = 0.5, 2 / 15
-"""A delay of another request costs this share of its latency's price, and so many misses if it is as long as the deadline.
+"""Delaying another request costs DELAY_SHARE of the price of latency, plus MISSES_PER_DEADLINE misses for a delay of one deadline.
 With the default weights and a deadline of 0.2 s, the two parts are equal."""
 SHORTEST_DEADLINE_S = 1e-3
 ROUNDING = 1e-5
 """Relative error of a cost in float32."""
 EDGE_ALONE, EDGE_PER_LOAD = 0.15, 1.5
-"""The share of the edge's queue factor that counts without other users, and the further share for each unit of their load, up to all."""
+"""The edge's queue factor is scaled by min(1, EDGE_ALONE + EDGE_PER_LOAD * load of the edge's other users)."""
 LINK_WEIGHT = 2.0
-"""A second on a link counts so many further times in the comparison of a decision with plain offloading, because others wait for it."""
+"""Extra weight of sending time when a decision is compared with plain offloading, because other requests wait for the link."""
 HOPELESS = 0.5
 """A decision is hopeless if its probability of a miss is this much higher than that of the cheapest one.
 These constants did best among about ten sets in 32 simulated worlds."""
@@ -160,7 +160,7 @@ class Timeline:
         self.contended: RawState | None = None
         """The states, if they have any contention."""
         self.goal_prices: Any = NO_PRICES
-        """Those of a miss, a byte and a joule in the unit of the objective, each [N] or 0."""
+        """The goals' prices of a miss, a byte and a joule in the unit of the objective, each [N] or 0."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -172,7 +172,7 @@ class Predictor:
     """Predictions for a cost model's decisions.  Use one instance per thread, because buffers are reused."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64, spare_rows: int = 0) -> None:
-        """`dtype`: of the arithmetic.  `spare_rows`: number of rows that the caller can use after those of a Timeline."""
+        """`dtype`: the precision of the arithmetic.  `spare_rows`: number of extra rows at the end of a Timeline, for the caller's use."""
         self.cost_model = cost_model
         self.uses = uses_of(cost_model)
         self._dtype = np.dtype(dtype)
@@ -206,7 +206,7 @@ class Predictor:
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
         self._computing_joules = cost_model.compute_power.above_idle_joules(1.0) * device_s[:, :, None]
-        """[2, V, 1] of the usual device: for a file of mean size, and for each further byte."""
+        """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
         self._late_change: FloatArray | None = None
         """[V, 1]: change of the error if a cascade is late."""
         if cost_model.is_unsure.any():
@@ -232,7 +232,7 @@ class Predictor:
     def _relieve(self, timeline: Timeline) -> None:
         """Lower the delay that decisions impose on an overloaded device, because most later requests go elsewhere in any case.
 
-        But raise what they impose beyond the fastest one, because that takes the slower and better decisions from later requests.
+        But raise the part of the delay beyond that of the fastest local decision, because it denies later requests the slower, better ones.
         """
         kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
         imposed_s = timeline["device_imposed"]
@@ -347,7 +347,7 @@ class Predictor:
     def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
         """bool [D, N]: the allowed decisions, without detours and hopeless ones.  At least one allowed decision remains.
 
-        On a detour the device computes a part or encodes, although sending the plain input is faster and no dearer in any other respect.
+        A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
         """
         allowed = self.allowed(raw).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
@@ -412,15 +412,15 @@ class _FileEffects:
         device = cost_model.compute_power, cost_model.radio_power
         decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
         self.decoding_joules = np.transpose([request_energy_joules(*device, part_s, nothing, nothing, nothing) for part_s in decoding_s])
-        """[V, 2]: for a file of mean size, and for each further byte."""
+        """[V, 2] the device's energy for decoding: for a file of mean size, and for each further byte."""
         self._cost_model = cost_model
         self._dtype = dtype
         joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
         self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
-        """Each [V].  The latency and the sending time are in the linear terms."""
+        """The change of each quantity per byte, [V].  The latency and the sending time are in the linear terms."""
         self.price: FloatArray = price(cost_model.objective, self.quantities).astype(dtype)
-        """[V]; for prices that are linear in the quantities."""
+        """[V] the change of the price per byte.  Valid only if the price is linear in the quantities."""
 
     @cached_property
     def of_tensors(self) -> FloatArray:
@@ -428,7 +428,7 @@ class _FileEffects:
         return tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
 
     def more_bytes(self, raw: RawState) -> FloatArray | None:
-        """[N]; None if the states have no sizes of pictures."""
+        """[N] the bytes by which each picture is larger than the mean file; None if the states have no picture sizes."""
         input_bytes = raw.input_bytes
         if input_bytes is None:
             return None
@@ -441,7 +441,7 @@ def price_delay(latency_per_s: float, per_miss: float | FloatArray, deadline_s: 
 
 
 def _find_plain(cost_model: CostModel, decision: Decision) -> int:
-    """Index of the decision that sends the input as it is to the same last server; that of the decision itself if there is none."""
+    """Index of the decision that sends the plain input to the same last server.  If there is none, the index of `decision` itself."""
     p, q = decision.cuts
     end = cost_model.exit_ends[decision.exit]
     plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
@@ -449,13 +449,13 @@ def _find_plain(cost_model: CostModel, decision: Decision) -> int:
 
 
 def _of_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
-    """[D, N] the imposed delays at these prices of a second, [3, N]."""
+    """[D, N] the price of the delays imposed on later requests.  `prices` [3, N] are per second at device, uplink and edge."""
     later: FloatArray = np.einsum("qn,qdn->dn", prices, timeline.imposed_s)
     return later
 
 
 def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
-    """`Timeline.of_tensors`."""
+    """[3, N]: `more_bytes` to the powers 0, 1 and 2 where the input is tensors, and 0 where it is a file."""
     return np.sign(tensor_bytes) * more_bytes ** np.arange(3)[:, None]
 
 

@@ -14,8 +14,8 @@ from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import draw_trace
 
 RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
-"""Varied episodes (envs/simulation/variation.py) have rates that are so many times lower or higher than the scenario's, delays that are
-so many times shorter, and so many times more requests."""
+"""Limits of varied episodes (envs/simulation/variation.py), relative to the scenario: rates are up to RATE_FACTOR times lower or higher,
+delays are up to DELAY_FACTOR times shorter, and there are up to HEAVIER times as many requests."""
 LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
 _RATE_SEEDS = range(4)
 """Seeds of the traces whose median stands for a varying rate."""
@@ -27,7 +27,7 @@ class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lowest_bytes_per_s: Positive
     highest_bytes_per_s: Positive
     delay_s: NotNegative
-    """The shortest."""
+    """The shortest delay."""
     longest_delay_s: NotNegative = 0.0
     """0 if the delay does not vary."""
 

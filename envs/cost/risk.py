@@ -18,9 +18,9 @@ OF_LATENCY = 0.04
 OF_UPLINK, OF_SPREAD = 0.14, 1.5
 """Further scale, as a share of the time on the uplink: with a steady rate, and for each unit of the rate's spread."""
 OF_OVERDUE = 3.0
-"""A late acknowledgement may be the start of an outage.  It adds so many times its delay to the latency, and to the scale."""
+"""A late acknowledgement may be the start of an outage.  Its delay times this factor is added to the latency and to the error's scale."""
 LARGEST_SCALE = 1 / 3
-"""As a share of the deadline, so that a request that is far too late misses for certain."""
+"""Upper limit of the error's scale, as a share of the deadline.  With it, a request that is far too late misses for certain."""
 TINY_S = 1e-9
 
 

@@ -1,4 +1,4 @@
-"""A cost model, fitted to the speeds that the nodes report.
+"""Fits cost models and profiles to the speeds that the nodes report.
 
 The fit depends only on the cost model and on the reports.  So a device and its controller get the same result.
 """
@@ -32,7 +32,7 @@ class TierSpeed(NamedTuple):
 
 
 def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
-    """The speeds of the nodes for this version of a model.  Until a node has measured it, its mean speed for another one stands in."""
+    """The nodes' speeds for this model version.  A node that has not measured it yet is given its mean speed for another version."""
     speeds = {}
     for node in nodes:
         if node.speeds:
@@ -42,14 +42,17 @@ def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, 
 
 
 def profile_at_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
-    """A profile that names its speeds, such as a reference profile, with these speeds in their place.  Other tiers stay as they are."""
+    """Rescale a profile to these speeds; other tiers stay as they are.  The profile must record its speeds, as reference profiles do."""
     for tier, speed in speeds.items():
         profile = _change_speed(profile, tier, speed)
     return profile
 
 
 def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
-    """Codecs and look-ups follow the speed of decoding.  Decoding has one thread, so a request gains less from threads than its stages."""
+    """Rescale one tier of a profile to its reported speed.
+
+    Codecs and look-ups follow the speed of decoding.  Decoding has one thread, so a request gains less from threads than its stages.
+    """
     assert profile.speeds is not None, "it stems from a reference profile"
     speeds = dict(zip(TIERS, profile.speeds, strict=True))
     before = speeds[tier]
@@ -80,7 +83,7 @@ def at_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel
 
 
 def _at_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
-    """A tier without stages only encodes a picture, which is work of the same kind as decoding it."""
+    """Rescale one tier to its reported speed.  A tier without stages only encodes a picture, so it follows the speed of decoding."""
     if model.speeds is None:
         return model
     index = TIERS.index(tier)

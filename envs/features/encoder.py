@@ -35,7 +35,7 @@ COST_ZOOM = 4.0
 USUAL_COST = 0.5
 """Prior costs and the rewards of a training are scaled as if a request cost this much."""
 LEAST_RISK = 0.01
-"""For that scale, every request costs this share of a miss more than is predicted."""
+"""Share of the price of a miss that is added to the least predicted cost when prior costs are scaled."""
 MAX_OTHERS = 31
 
 STATE_FIELDS = (

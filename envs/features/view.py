@@ -48,7 +48,7 @@ class AllFeatures:
         self.space = Encoder(cost_model).space
 
     def __call__(self, raw: RawState, features: Features) -> dict[str, npt.NDArray[Any]]:
-        """See View."""
+        """The feature arrays of N observations, under the names of the observation space."""
         return features.as_dict()
 
 
@@ -68,7 +68,7 @@ class FlatFeatures:
         self.space = spaces.Box(-BOUND, BOUND, (size,), dtype=np.float32)
 
     def __call__(self, raw: RawState, features: Features) -> npt.NDArray[np.float32]:
-        """See View."""
+        """The chosen features of N observations, float32 [N, size]."""
         candidates = features.candidates[:, :, self._candidate].reshape(len(features.state), -1)
         return np.concatenate((features.state[:, self._state], candidates), axis=1)
 

@@ -24,7 +24,7 @@ from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 EPISODE_BITS = 28
 """Bits of an episode's number.  So wire ids are smaller than those of sessions (runtime/transport/session.py)."""
 TIMELY_SHARE = 0.8
-"""Share of the device's budget within which a decision is sent.  The rest is for the ways of observation and decision."""
+"""Share of the device's decision budget within which a decision must be sent.  The rest is for transmitting observation and decision."""
 
 
 class DueRequest(NamedTuple):
@@ -55,11 +55,11 @@ class LiveEpisode:
         self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
         self.seed = seed
         self.number = number
-        """It rises when the workload resumes, so that no node takes a repeated request for the withdrawn one."""
+        """The episode's number in wire ids.  It rises on each resume, so that no node mistakes a repeated request for the withdrawn one."""
         self.zero_s = 0.0
         """The episode's time zero on the caller's clock.  Waiting moves it."""
         self.num_events = 0
-        """Messages that were sent, and requests that have ended."""
+        """Number of sent messages plus number of ended requests."""
         self._waits = waits
         self._budget_s = scenario.topology.decision_budget_s
         self._unsent = deque(range(len(self.requests.arrival_s)))
@@ -139,13 +139,13 @@ class LiveEpisode:
     # ------------------------------------------------------------ receiving
 
     def observed(self, observation: Observation, at_s: float) -> None:
-        """The device asks for a decision."""
+        """Queue an observation with which the device asks for a decision.  It is ignored unless its request is undecided."""
         index = self.index_of(request_id_of(observation.request_id))
         if index is not None and index in self._undecided:
             self._questions.append(_Question(msgspec.structs.replace(observation, request_id=index), observation.request_id, at_s))
 
     def ended(self, wire_id: int, at_s: float) -> int | None:
-        """A request has ended.  Returns its index; None if it does not count, because it is withdrawn or of another episode."""
+        """Record the end of a request and return its index.  Returns None for a request that was withdrawn or is of another episode."""
         self._stop_if_late(at_s)
         index = self.index_of(wire_id)
         if index is None or index not in self._running:
@@ -177,7 +177,7 @@ class LiveEpisode:
         return self._asked.observation
 
     def decide(self, decision: Decision, at_s: float) -> Decided | None:
-        """The message with the agent's decision; None if its request is withdrawn, and takes the decision along when it is repeated."""
+        """The message with the agent's decision.  None if the request was withdrawn; the decision is then sent with its repetition."""
         self._stop_if_late(at_s)
         assert self._asked is not None, "see awaits_decision"
         question = self._asked

@@ -57,7 +57,7 @@ DRAIN_S = 60.0
 MAX_STARTS = 3
 """Largest number of attempts to start an episode in which this process decides."""
 PERTURBED_CODEC = "jpeg90"
-"""Encodes perturbed pictures that came as files."""
+"""The codec that re-encodes a perturbed picture if the inputs are files."""
 SPIN_S = 1e-3
 
 
@@ -79,9 +79,9 @@ class LiveSystem:
     ) -> None:  # fmt: skip
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
-        `edge_address` receives the background load; empty for none.  `keys`: as in Context.
-        `guest_requests`: the requests of each episode on nodes that serve others too.  They neither use, fill nor empty a cache.
-        `waits`: the workload waits for an agent that is late.  `index`: of the device, which has its own requests in each episode.
+        `edge_address` receives the background load; empty for none.  `keys`: the folder of the keyring for the sockets.
+        `guest_requests`: fixed requests for each episode, on nodes that also serve others.  They neither use, fill nor empty a cache.
+        `waits`: whether the workload waits for a late agent.  `index`: the device's index; each device has its own requests.
         """
         self._guest_requests = guest_requests
         self._is_guest = guest_requests is not None
@@ -98,7 +98,7 @@ class LiveSystem:
         self._wants_objects = manifest.is_detector
         kind = KINDS[BOXES] if manifest.is_detector else kind_of(manifest)
         self._judged = kind if manifest.answer != CLASS and examples.has_labels else None
-        """The kind of answers whose tensors are needed to compute their quality; None for classes."""
+        """The kind of answer, if judging it needs the output tensors; None for classes and for examples without labels."""
         self._version = manifest.version
         self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
@@ -126,7 +126,7 @@ class LiveSystem:
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.
 
-        `tau`: the rule that sets the job's tau, as in TrainingSystem.
+        `tau`: the rule that sets the training job's tau; None: the job's own rule.
         On a busy host the device's fallback may decide all requests before this process runs.  Then the episode starts again, at most
         MAX_STARTS times in all.
         """
@@ -221,7 +221,7 @@ class LiveSystem:
         return SystemStep(observation=observation, outcomes=outcomes, loss_drop=drop, waited_s=episode.take_waited_s())
 
     def job_report(self) -> JobReport | None:
-        """See TrainingSystem."""
+        """Results of the training job's rounds in this episode so far; None without a job."""
         if self.job is None:
             return None
         return self.job.report
@@ -418,7 +418,7 @@ def launch_live(
 
     With several devices (`topology.num_devices`) this is the system of the first one, and `other_devices` has those of the others.  Only
     the first one sends the background load.  With a training job, there is a device node for each of its clients.
-    `waits`: as in LiveSystem.  Raises InvalidProfile for a model that is only a table.
+    `waits`: whether the workload waits for a late agent.  Raises InvalidProfile for a model that is only a table.
     """
     require_posix()
     if profile is not None:
@@ -441,7 +441,7 @@ def launch_live(
 def connect_live(
     scenario: Scenario, nodes: RunningNodes, profile: Profile | None, split: str, *, waits: bool = False, keys: str = ""
 ) -> LiveSystem:
-    """The system of `launch_live` on the scenario's running nodes, which it stops at its end.  `keys`: those for the first edge."""
+    """Connect a live system to the scenario's running nodes.  Closing it stops them.  `keys`: the keys for the first edge."""
     other_devices: list[LiveSystem] = []
     try:
         model_dir = ensure_model(scenario.model)

@@ -37,7 +37,7 @@ class LiveJob:
         start: Sequence[np.ndarray] = (),
         keys: str = "",
     ) -> None:
-        """`places`: the role of each node.  `is_gone`: returns whether a node's process has ended.  Others as in FitSession."""
+        """`places`: the role of each node.  `is_gone`: whether a node's process has ended.  `start` and `keys` go to FitSession."""
         self._job = msgspec.structs.replace(job, folder="")  # without a folder, no episode resumes the weights of another
         self.config = self._job
         """The job as the nodes got it at the last `begin`."""
@@ -92,7 +92,7 @@ class LiveJob:
 
     @property
     def failure(self) -> str:
-        """The error of a failed job; empty for others."""
+        """The error message if the job has failed, else empty."""
         with self._changed:
             return str(self._error or "")
 
@@ -207,7 +207,7 @@ def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
 def job_access(scenario: Scenario) -> TrainingAccess:
     """The permissions that the scenario's nodes need for its training job.  Raises like `job_of_model`.
 
-    Its data also have the name of its model, by which `drlctl fit` asks the devices of a site for them.
+    The job's data source is also listed under the model's name, because `drlctl fit` asks a site's devices for data by that name.
     """
     fit = scenario.fit
     access = access_for([_with_model(fit)[0] if fit.model else msgspec.structs.replace(fit, network=NetworkSpec())])

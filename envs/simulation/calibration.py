@@ -31,10 +31,10 @@ from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 NUM_REQUESTS = 72
 FEWEST_SAMPLES = 6
-"""Requests from which a figure is fitted."""
+"""Smallest number of requests from which a speed correction is fitted."""
 RATE_PER_S = 8.0
 USUAL_S = 0.1
-"""Time of a request on the device up to which the load above is light."""
+"""Longest time of a request on the device for which RATE_PER_S is a light load."""
 DEADLINE_S = 3.0
 CALIBRATION_SEED = 424242
 NUM_ATTEMPTS = 3
@@ -153,9 +153,9 @@ def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple
 
 
 def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
-    """The profile with the speeds and median links that these requests have met.  Emulated tiers keep their speeds.
+    """Fit the profile to the speeds and median link estimates that these requests have met.  Emulated tiers keep their speeds.
 
-    A node reports only notable changes, and measures in a loop, where the weights stay in the processor's cache.
+    The nodes' own speeds need this correction: they report only notable changes, and measure in a loop with the weights in the cache.
     A variant with few requests gets the correction of all requests of its tier.  A profile that names no speeds stays as it is.
     """
     if profile.speeds is None:
@@ -200,7 +200,7 @@ def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
 
 
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
-    """Overheads from the medians of live minus simulated latency for requests that cross 0, 1 and 2 links.  None is negative."""
+    """Overheads, each at least 0, from the medians of live minus simulated latency for requests that cross 0, 1 and 2 links."""
     gaps: dict[int, list[float]] = {0: [], 1: [], 2: []}
     for real, modelled in _answered_in_both(live, simulated):
         gaps[_hops(real)].append(real.latency_s - modelled.latency_s)

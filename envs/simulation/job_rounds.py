@@ -17,7 +17,7 @@ from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.training.tau.control import MORE_BYTES, MORE_GRADIENTS, AdaptiveTau, RoundReport
 
 OVER = 0
-"""Value in place of a tau if the budget is spent."""
+"""Marker that replaces the tau once the adaptive rule's budget is spent."""
 
 
 class JobRounds:

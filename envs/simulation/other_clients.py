@@ -10,7 +10,7 @@ from drlctl.runtime.transport.tcp_model import sent_at_s
 
 
 class OtherClients:
-    """Those of one episode.  They have no requests, and each has an uplink with rates of its own, as on the nodes."""
+    """The other clients of one episode's job.  They have no requests, and each has an uplink with its own rates, as on live nodes."""
 
     def __init__(self, topology: Topology, num_clients: int, seed: int, zero_s: float) -> None:
         """`num_clients` includes the device with the requests."""

@@ -15,7 +15,7 @@ _PHASE_SALT = 13
 
 
 def time_zero_s(topology: Topology) -> float:
-    """The time zero of an episode, after several pings."""
+    """The simulated time at which an episode starts.  It leaves the nodes time for several pings."""
     period_s = topology.telemetry_period_s
     delays_s = sum(max(link.delay_s for key, link in topology.links.items() if key.endswith(kind)) for kind in ("uplink", "wan"))
     return BOOT_S + (math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3) * period_s

@@ -36,12 +36,12 @@ def has_numba() -> bool:
 
 
 def is_compiled(scenario: Scenario) -> bool:
-    """Whether the compiled simulator models all that the event-driven one does."""
+    """Whether the compiled simulator models this scenario as fully as the event-driven one does."""
     return not event_driven_features(scenario) and not scenario.techniques.early_exit
 
 
 def training_steps(scenario: Scenario) -> int:
-    """Number of decisions to learn from: the scenario's own, or as many as its simulator takes a minute or two for."""
+    """Number of decisions to train on: the scenario's `training.timesteps`, or as many as its simulator runs in a minute or two."""
     if event_driven_features(scenario):
         usual = 200_000
     else:
@@ -77,7 +77,7 @@ def training_notice(scenario: Scenario) -> list[str]:
 
 
 def left_out_notice(texts: Iterable[str]) -> list[str]:
-    """Lines to print about the results of `not_modelled` or `not_trained_on`."""
+    """One line to print for each feature that the simulator does not model."""
     return [f"not modelled by the simulator: {text}" for text in texts]
 
 

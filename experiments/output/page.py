@@ -92,7 +92,7 @@ def _section(section: Section, pictures: Mapping[str, bytes]) -> str:
 
 
 def _is_narrow(block: Block) -> bool:
-    """Whether a block shares its row with such a neighbour."""
+    """Whether a block may share its row with other narrow blocks: plots, and `good` and `bad` boxes."""
     return isinstance(block, Plot) or (isinstance(block, Text) and block.style in ("good", "bad"))
 
 

@@ -57,7 +57,7 @@ EXITS = ("#5a5800", "#a3a01f", "#dcd966", "#f5f3bd")
 
 
 def policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> str:
-    """The colour of one of a run's `policies`, the same in each of its figures, or of another one."""
+    """The colour of a policy, which is the same in all figures of a run.  `policy` need not be one of the run's `policies`."""
     if policy == learned:
         return LEARNED
     others = sorted({*policies, policy} - {*POLICIES, learned})

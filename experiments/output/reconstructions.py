@@ -35,5 +35,5 @@ def _grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
 
 
 def _channels_last(picture: np.ndarray) -> np.ndarray:
-    """[C, H, W] as matplotlib takes it: [H, W] if grey, [H, W, 3] if coloured; of other pictures the first channel."""
+    """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first channel, [H, W]."""
     return np.asarray(picture.transpose(1, 2, 0) if len(picture) == 3 else picture[0])

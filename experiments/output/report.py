@@ -22,7 +22,7 @@ class Text(msgspec.Struct, frozen=True):
     style: Literal["plain", "soft", "headline", "list", "code", "note", "good", "bad"] = "plain"
     """The look on the page.  `note`, `good` and `bad` are lists in a box."""
     title: str = ""
-    """Of a box.  The terminal prints it too, and indents the lines."""
+    """The title of a box.  The terminal prints it too, and indents the lines."""
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -96,19 +96,19 @@ class Section(msgspec.Struct, frozen=True):
     """A heading on the page; may be empty."""
     blocks: Sequence[Block]
     only: Medium | None = None
-    """None for both."""
+    """The only medium that shows the section; None for both."""
 
 
 class Report(msgspec.Struct, frozen=True):
     """The results of a run, for people."""
 
     title: str
-    """Of the page."""
+    """The title of the HTML page."""
     sections: Sequence[Section]
 
     @property
     def blocks(self) -> list[Block]:
-        """Those of all sections."""
+        """The blocks of all sections."""
         return [block for section in self.sections for block in section.blocks]
 
     def sections_for(self, medium: Medium) -> list[Section]:

@@ -68,7 +68,7 @@ _SETTINGS: dict[Any, Any] = {
 def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
     """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.  Returns the PNG.
 
-    Returns nothing and writes no file if `draw` returns None.  Raises OSError.
+    Returns empty bytes and writes no file if `draw` returns None.  Raises OSError.
     """
     with rc_context(_SETTINGS):
         figure = draw()
@@ -85,7 +85,7 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
 
 
 def plain_log(axis: Axis) -> None:
-    """Label a logarithmic axis at 1, 2 and 5 times powers of ten, in ordinary figures."""
+    """Label a logarithmic axis at 1, 2 and 5 times powers of ten, in decimal notation."""
     axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
     axis.set_major_formatter(lambda value, _: f"{value:g}")
     axis.set_minor_formatter(NullFormatter())

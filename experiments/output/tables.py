@@ -22,7 +22,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "cuts": ("device", "edge"),
     "memory_bytes": TIERS,
 }
-"""Names of the values of fields with several."""
+"""Field that holds several values -> the names of these values in the column titles."""
 OTHER_PLACES: dict[int, tuple[str, ...]] = {3: TIERS, 2: ("uplink", "wan")}
 """Number of values -> their names in all other fields."""
 _SPECIAL = re.compile(r"[&%$#_{}]")
@@ -39,7 +39,7 @@ def write_tables(report: Report, folder: Path) -> None:
 
 
 def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
-    """Nested data with a line for each row.  What a row lacks is empty, and what all rows lack has no column."""
+    """Format nested data as CSV, one line per row.  A missing value is an empty cell.  A field that all rows lack has no column."""
     flat = [{_cell(name): _cell(value) for name, value in _flat(row)} for row in rows]
     columns = dict.fromkeys(name for row in flat for name in row)
     text = io.StringIO()

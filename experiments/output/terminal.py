@@ -85,7 +85,7 @@ def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool 
 
 
 def wrapped(line: str) -> str:
-    """A line wrapped to the terminal's width.  What follows is indented by two blanks more than the line."""
+    """Wrap a line to the terminal's width.  Continuation lines are indented by two blanks more than the first."""
     width = shutil.get_terminal_size().columns
     if len(line) > width:
         return _fill(line, width, " " * (len(line) - len(line.lstrip()) + 2))

@@ -16,7 +16,7 @@ from drlctl.experiments.results.records import Record, by_policy
 
 
 def _simulator_error_percent(record: Record) -> float | None:
-    """Latency of the same decision in the simulator minus the live one, in percent of it; None unless both were answered."""
+    """The error of the simulated latency for the same decision, in percent of the live latency; None unless both were answered."""
     if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
         return None
     return 100 * (record.simulated_latency_s / record.latency_s - 1)
@@ -62,7 +62,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one arm."""
 
     seeds: tuple[int, ...]
-    """Of the episodes.  A request of an episode is the same in all arms: it has the same arrival, input and link rates."""
+    """The seeds of the episodes.  A request of an episode is the same in all arms: it has the same arrival, input and link rates."""
     columns: dict[str, FloatArray]
     """Name -> float64 [training seeds, episodes, requests]; NaN where a value is not known.
 
@@ -71,7 +71,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def num_trainings(self) -> int:
-        """1 unless the arm is a policy that was trained several times."""
+        """The number of training seeds: 1 unless the arm is a policy that was trained several times."""
         return len(self.columns["cost"])
 
     def known(self, name: str) -> FloatArray:
@@ -128,7 +128,7 @@ def join_trainings(parts: Sequence[Results]) -> Results:
 
 
 def paired(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:
-    """Both arms with only the requests for which both know a column, which may be none."""
+    """Restrict both arms to the requests for which both have a value in `column`.  There may be no such requests."""
     seeds = tuple(sorted({*left.seeds} & {*right.seeds}))
     num_requests = min(arm.columns["cost"].shape[2] for arm in (left, right))
     left = _selected(left, seeds, num_requests)

@@ -10,7 +10,7 @@ from drlctl.experiments.results.columns import Results, paired
 from drlctl.experiments.results.stats import Estimate, mean_interval, saving_interval
 
 USELESS = 100
-"""An interval of costs whose limits differ by more than this factor says nothing."""
+"""The interval of a cost ratio is uninformative if its limits differ by more than this factor."""
 TOO_FEW = "too few seeds"
 ALMOST_0 = 1e-12
 """Least ratio of two costs.  The lower limit of a very long interval may be rounded to 0."""
@@ -20,7 +20,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     """The mean of an arm minus that of the reference, with 95 % intervals."""
 
     absolute: Estimate
-    """Per request."""
+    """The difference per request, in the unit of the column."""
     relative: Estimate | None
     """As a share of the reference's mean; None if a mean is not above 0, as the value of a training job can make it.
 
@@ -37,19 +37,19 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        """`-14.4%`, or `-0.045` without a relative difference."""
+        """The mean difference as text: `-14.4%`, or `-0.045` if there is no relative difference."""
         return self._write(self._shown.mean)
 
     @property
     def interval(self) -> str:
-        """`-22.0% to -5.5%`, or `TOO_FEW`."""
+        """The interval as text, such as `-22.0% to -5.5%`; `TOO_FEW` if it is too wide to be informative."""
         if self.relative is not None and (1 + self.relative.low) * USELESS < 1 + self.relative.high:
             return TOO_FEW
         return f"{self._write(self._shown.low)} to {self._write(self._shown.high)}"
 
     @property
     def phrase(self) -> str:
-        """`-14.4% (95 % interval -22.0% to -5.5%)`."""
+        """The difference and its interval as text: `-14.4% (95 % interval -22.0% to -5.5%)`."""
         return f"{self.text} ({self.interval if self.interval == TOO_FEW else f'95 % interval {self.interval}'})"
 
     @property

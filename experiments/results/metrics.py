@@ -31,13 +31,13 @@ class Unit(msgspec.Struct, frozen=True, kw_only=True):
 
     symbol: str = ""
     per_si: float = 1.0
-    """How many of this unit one SI unit is: 1000 for ms."""
+    """The factor from the SI unit to this unit: 1000 for ms."""
     decimals: int = 0
     whole_from: float = math.inf
-    """Numbers from here on have no decimals."""
+    """Numbers of at least this magnitude, in this unit, are written without decimals."""
 
     def write(self, value: float) -> str:
-        """The number of a value in SI units, with its sign if it is below 0."""
+        """Format a value, given in SI units, as a number in this unit.  The symbol is left out, except for %."""
         amount = value * self.per_si
         decimals = 0 if amount == 0 or abs(amount) >= self.whole_from else self.decimals
         return f"{amount:.{decimals}f}{'%' if self.symbol == '%' else ''}"
@@ -83,13 +83,13 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     column: str = ""
     """Title of its column, without the unit."""
     name: str = ""
-    """What sentences call it."""
+    """The name of the metric in sentences."""
     unit: Unit = COUNT
     compute: Callable[[Results], float | None]
-    """Its value over at least one request; None if that is not known."""
+    """Computes the metric from the results of at least one request; returns None if it is not known."""
     better: Literal["less", "more", "neither"] = "less"
     meaning: str = ""
-    """For the legend, if the title does not say it all."""
+    """An explanation for the legend; empty if the title is enough."""
     shown_in: tuple[Place, ...] = EVERYWHERE
 
     @property
@@ -136,7 +136,7 @@ def worst_device_cost(results: Results) -> float | None:
 
 
 def _over(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
-    """A figure of the known values of a column; None if there are none."""
+    """Make a function that applies `reduce` to the known values of a column.  It returns None if there are none."""
     return lambda results: kind(reduce(values)) if len(values := results.known(column)) else None
 
 
@@ -221,17 +221,17 @@ METRICS: tuple[Metric, ...] = (
 
 
 def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:
-    """Those metrics of at least one request that `kind` has fields for, by field."""
+    """Compute the metrics that are fields of `kind`, by field name.  `results` must have at least one request."""
     return {metric.key: metric.compute(results) for metric in METRICS if metric.key in kind.__struct_fields__}
 
 
 def metrics_in(place: Place) -> list[Metric]:
-    """The metrics shown there, in the order of their columns."""
+    """The metrics that are shown in `place`, in the order of their columns."""
     return [metric for metric in METRICS if place in metric.shown_in]
 
 
 def metrics_legend(place: Place) -> list[tuple[str, str]]:
-    """(column, meaning) of the columns whose titles do not say it all."""
+    """The pairs (column title, explanation) for the metrics in `place` that have an explanation."""
     return [(metric.column, metric.meaning) for metric in metrics_in(place) if metric.meaning]
 
 

@@ -30,7 +30,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     request_id: int
-    """Among the requests of all devices (envs/workload.py)."""
+    """The id of the request, unique among the requests of all devices in its episode (envs/workload.py)."""
     device: int = 0
     """Index of its device."""
     arrival_s: float
@@ -64,7 +64,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     confidence: float | None = None
     correct: bool | None = None
     energy_joules: float = 0.0
-    """Modelled, not metered."""
+    """The device's energy for the request.  It is modelled, not measured."""
     link_bytes: tuple[int, int] = (0, 0)
     down_bytes: tuple[int, int] = (0, 0)
     leakage: float = 0.0
@@ -74,7 +74,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     reused: Reused = "no"
     """Whether the answer came from a cache or the frame filter."""
     reused_at: Tier | None = None
-    """The tier of that cache or filter."""
+    """The tier whose cache or frame filter gave the answer."""
     job: JobReport | None = None
     """Result of the training job beside the requests; the same in all records of an episode."""
     kept_awake: bool = False
@@ -82,7 +82,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     host_steal: float | None = None
     """Steal time during the episode, as a share of processor time; None if the system does not report it."""
     attempts: int = 1
-    """Attempts at the episode.  After a repetition because of steal time, the records are of the attempt with less of it."""
+    """How often the episode was run.  If it was repeated because of steal time, the records are from the attempt with less steal time."""
 
     @property
     def key(self) -> tuple[int, int]:

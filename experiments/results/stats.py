@@ -39,7 +39,7 @@ from drlctl.runtime.errors import InvalidInput
 SKEWNESS = 1.5
 """Assumed skewness of an episode's mean cost.  In the shipped scenarios it is 0 to 3."""
 PAIRED_SKEWNESS = 1.0
-"""The same for the ratio of two policies on the same requests, which share most of the extreme episodes."""
+"""Assumed skewness of the cost ratio of two policies on the same requests.  They share most of the extreme episodes."""
 
 
 class Estimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
 
     `series` has one float array [R_s] per seed.  A single seed counts as two, its first and its second half.
     `trainings`: for each policy that was trained several times, the mean of each training seed.
-    `is_cost`: the interval stays above zero.  That of a difference must not, even if no value of the sample is negative.
+    `is_cost`: keep the interval above zero.  Do not set it for a difference, even if no value of the sample is negative.
     Raises InvalidInput if there are no values, or some are not finite.
     """
     series = [np.asarray(values, dtype=np.float64) for values in series if len(values)]

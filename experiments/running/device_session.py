@@ -1,4 +1,4 @@
-"""Nodes for a study that sends its own requests."""
+"""Start the nodes and connect to the device, for a study that sends its own requests."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def for_evaluation(scenario: Scenario) -> Scenario:
-    """The scenario with the episode length of its evaluation.  Evaluations and their systems need this one."""
+    """Set the scenario's episode length to `evaluation.num_requests`.  An evaluation and its systems must use the result."""
     workload = msgspec.structs.replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
     return msgspec.structs.replace(scenario, workload=workload)
 
@@ -82,7 +82,10 @@ class EpisodeRunner:
         self._broken: Exception | None = None
 
     def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
-        """Run the episode of a turn.  Returns its records, or the error if it failed.  `awake`: see `Record.kept_awake`."""
+        """Run the episode of a turn.  Returns its records, or the error message if it failed.
+
+        `awake`: whether the processors are being kept busy.  It is only noted in the records.
+        """
         text = f"{self.system_kind}: {turn.name}, seed {turn.seed}{note}"
         progress(text, 0.0)
         meter = StealMeter()
@@ -138,7 +141,7 @@ class Turn(NamedTuple):
 
     runner: EpisodeRunner
     name: str
-    """The policy in the records."""
+    """The policy's name in the records."""
     policy: EvaluatedPolicy
     seed: int
 

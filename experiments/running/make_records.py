@@ -39,7 +39,7 @@ _OF_OUTCOME = tuple(name for name in Outcome.__struct_fields__ if name in Record
 
 
 def record_of(outcome: Outcome, terms: dict[str, float], **fields: Any) -> Record:
-    """The record with the terms of the cost and these fields.  Its other fields are those of the outcome with the same name."""
+    """Make a record from the cost terms and `fields`.  Other fields are copied from the outcome's fields of the same name."""
     copied = {name: getattr(outcome, name) for name in _OF_OUTCOME}
     return Record(cost=sum(terms.values()), cost_terms=terms, **(copied | fields))
 
@@ -116,7 +116,7 @@ class Annotator:
 
 
 def latency_forecast(cost_model: CostModel) -> Forecast:
-    """The predictions of the cost model, for its own decisions."""
+    """Make a function that predicts latencies with the cost model.  It returns None for a decision that the cost model lacks."""
     predictor = Predictor(cost_model)
 
     def forecast(observation: Observation, decision: Decision) -> float | None:

@@ -21,7 +21,7 @@ from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
 
 class OnDevice(msgspec.Struct, frozen=True, kw_only=True):
-    """Stands for the policy of the device's release.  The device decides, as it does for applications."""
+    """A placeholder for the policy that is released to the device.  The device then decides itself, as it does for applications."""
 
     name: str
 
@@ -31,17 +31,23 @@ class ServingSystem(Protocol):
     """A system whose device can have a released policy."""
 
     def play(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
-        """Run a whole episode in which that policy decides, and return all outcomes.  `tau`: see TrainingSystem."""
+        """Run a whole episode in which the device's released policy decides, and return all outcomes.
+
+        `tau`: the rule for the number of local steps per round of the training job.
+        """
 
 
 class WithTau(msgspec.Struct, frozen=True, kw_only=True):
-    """A policy with a rule for tau of the training job.  Taus that the policy decides count only if `tau` is "decided" and `rule` None."""
+    """A policy with a rule for tau, the number of local steps per round of the training job.
+
+    The policy's own taus are used only if `tau` is "decided" and `rule` is None.
+    """
 
     name: str
     policy: Policy | OnDevice
     tau: TauSpec
     rule: TauRule | None = None
-    """It decides the taus."""
+    """A rule that decides the taus in place of the policy."""
 
 
 EvaluatedPolicy = Policy | OnDevice | WithTau
@@ -64,9 +70,9 @@ class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     outcomes: tuple[Outcome, ...]
-    """In the order they ended."""
+    """The outcomes of the requests, in the order in which they ended."""
     choices: dict[int, TimedDecision]
-    """By request id."""
+    """Request id -> the decision that was taken for it in this process."""
     tau: TauSpec | None = None
     """The rule for tau of the training job, if the policy did not decide it."""
     job: JobReport | None = None
@@ -78,10 +84,10 @@ class DistantSystem(Protocol):
     """A System on another machine, where a policy decides without a round trip over the network."""
 
     def load(self, seed: int) -> None:
-        """Send the requests of an episode there, so that it can begin at once."""
+        """Send the requests of an episode to the other machine, so that the episode can begin at once."""
 
     def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
-        """Let that machine play an episode.  None if it cannot make this policy, which must then decide from here."""
+        """Run an episode on the other machine.  None if the policy cannot be built there; it must then decide in this process."""
 
 
 def run_episode(
@@ -177,7 +183,7 @@ def run_on_all_devices(
 
 
 class _CopyForEachDevice:
-    """Copies of a policy with a memory.  Each knows only the requests of its own device."""
+    """A stateful policy with one copy per device.  Each copy sees only the requests of its own device."""
 
     def __init__(self, policy: Policy, scenario: Scenario) -> None:
         self.name = policy.name
@@ -197,14 +203,14 @@ class _CopyForEachDevice:
 
 
 def _for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
-    """Policies that decide many requests at once have no memory, so all devices can use the same."""
+    """Give each device its own copy of a stateful policy.  Batched policies have no state, so all devices share them."""
     if isinstance(policy, OnDevice | WithTau) or is_batched(policy):
         return policy
     return _CopyForEachDevice(policy, scenario)
 
 
 def is_batched(policy: Policy | OnDevice) -> bool:
-    """Whether it is a BatchPolicy that needs no outcomes."""
+    """Whether the policy is a BatchPolicy that does not learn from outcomes."""
     return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
 
 

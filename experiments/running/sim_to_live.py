@@ -34,12 +34,12 @@ class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
     """Errors of the simulator, in percent of the live value."""
 
     latency_median_abs_pct_error: float | None
-    """Over the requests of all policies that both answered with the same decisions; None if there are none."""
+    """Median absolute latency error over the requests of all policies that were answered both live and in the replay; None if none were."""
     latency_median_pct_error: float | None
-    """The same, simulator minus live: above 0 the simulator is too slow."""
+    """Median signed latency error, simulator minus live.  Above 0, the simulator is too slow."""
     latency_median_abs_pct_error_by_policy: dict[str, float | None]
     num_compared: int
-    """Requests answered by both."""
+    """Number of requests that were answered both live and in the simulator."""
     status_agreement: float | None
     """Share of replayed requests that ended with the same status."""
     cost_pct_error_by_policy: dict[str, float]
@@ -50,7 +50,7 @@ class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
     """Rank correlation of the policies' mean costs: 1 same order, -1 reversed."""
     rank_kendall: float | None
     same_winner: bool | None
-    """Whether the same policy is cheapest in both."""
+    """Whether the same policy is the cheapest live and in the simulator."""
 
 
 def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outcome]:

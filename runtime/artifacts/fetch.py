@@ -36,7 +36,7 @@ SMALLEST_WINDOW_BYTES = 4096
 
 
 class DownloadWindow:
-    """The bytes that may be on their way. The window grows until they begin to wait in a queue, so a download yields to requests.
+    """The number of bytes that may be in flight. The window grows until they begin to queue, so a download yields to requests.
 
     Source: LEDBAT (RFC 6817, section 2.4), with round-trip times, and with steps in proportion to the window.
     """
@@ -86,7 +86,7 @@ def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) 
 
 
 def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
-    """The same for a file that is needed only in memory, so that a full disk is no error."""
+    """Like `fetch_file`, for a file that is needed only in memory. A full disk is no error here."""
     if not file.num_bytes:
         return b""
     if (data := store.read(file.sha256)) is None:

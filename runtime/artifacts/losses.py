@@ -18,7 +18,7 @@ from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 EXITS = "exits"
 """The name of the technique that answers before the last exit."""
 CODEC_SUFFIX = "-codec"
-"""Tells the codecs `int8` and `fp16` for tensors from the variants of these names."""
+"""Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
 PICTURE_CODECS = ("jpeg75", "webp30")
 """The codecs for pictures that a build tests, and that the generalist can choose."""
 
@@ -37,13 +37,13 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     lack: str
     """Why there is not enough evidence; empty if there is."""
     saved_time: float
-    """Share of the reference time."""
+    """The share of the reference time that the choice saves."""
     saved_traffic: float
-    """Share of the bytes that the codec encodes."""
+    """The share that the choice saves of the bytes that the codec encodes."""
 
 
 class JudgedModel(Protocol):
-    """What a manifest and a profile both know about a model."""
+    """The facts about a model that are needed to judge its lossy choices.  Both a manifest and a profile provide them."""
 
     @property
     def full_variant(self) -> str:
@@ -55,11 +55,11 @@ class JudgedModel(Protocol):
 
     @property
     def models(self) -> tuple[str, ...]:
-        """Of a task: the model of each exit."""
+        """The model of each exit, if this is a task that combines several models; otherwise empty."""
 
     @property
     def evidence(self) -> dict[str, Evidence] | None:
-        """By `name_choice`.  None for a model that comes with drlctl, and for a table."""
+        """Name of a lossy choice (`name_choice`) -> its evidence.  None for a model that comes with drlctl, and for a table."""
 
 
 class Allowance(msgspec.Struct, frozen=True):
@@ -81,7 +81,7 @@ class Allowance(msgspec.Struct, frozen=True):
         return 0.0
 
     def add_unrefuted(self, model: JudgedModel) -> Allowance:
-        """This allowance with the choices that audits may yet prove, because the build saw few enough changes."""
+        """A copy that trusts the choices whose share of changed answers in the build was within the limit.  Audits may yet prove them."""
         evidence = (model.evidence or {}) if self.watched_share else {}
         names = [name for name, one in evidence.items() if one.num_changed <= self.watched_share * one.num_examples]
         return msgspec.structs.replace(self, trusted=frozenset(names))
@@ -89,7 +89,7 @@ class Allowance(msgspec.Struct, frozen=True):
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
         """Whether a policy, a fallback or a hedge may take the decision.
 
-        An owner who combines models into a task has thereby named its exits, which are the smaller models.
+        An owner who combines models into a task thereby allows its exits, which are the smaller models.
         """
         evidence = model.evidence
         is_shipped = evidence is None and not model.models  # no task comes with drlctl, and an earlier drlctl kept no evidence for one
@@ -133,7 +133,7 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 
 
 def name_codec(codec: str) -> str:
-    """The technique of a lossy codec: `webp30` for itself, and `int8-codec` for `int8+zstd`."""
+    """The technique's name for a lossy codec.  A picture codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`."""
     if is_for_pictures(codec):
         return codec
     return codec.partition("+")[0] + CODEC_SUFFIX

@@ -39,9 +39,9 @@ WEIGHTS_NAME = "weights.safetensors"
 SMALL_WEIGHTS_BYTES = 4 << 20
 """If a variant's weights are smaller than this, each of its segments has its own session."""
 LARGE_WEIGHTS_BYTES = 32 << 20
-"""If a session would copy less than this of them, the whole network has its own session, beside those of the stages."""
+"""The whole network gets its own session, beside those of the stages, if that session would copy fewer bytes of weights than this."""
 MIN_SIMILARITY = 1e-9
-"""Of anything that leaves the device, so that a limit of 0 keeps everything on it."""
+"""The lowest similarity assigned to data that leave the device. It is above 0, so that a limit of 0 keeps everything on the device."""
 
 
 class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,7 +78,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     stage_reference_s: tuple[float, ...]
     """Median seconds of each stage on the host that built the model. Emulated tiers multiply these."""
     head_reference_s: tuple[float, ...]
-    """The same for the head of each exit."""
+    """Median seconds of each exit's head on the host that built the model."""
     accuracy: dict[str, tuple[float, ...]]
     """Split ("validation", "test") -> share of right answers of each exit. Empty for models without data."""
     largest_difference: float | None = None
@@ -94,7 +94,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
     """File size of the whole model with all exits."""
     num_parameters: int = 0
-    """Of the trained network with all exits."""
+    """Number of parameters of the trained network with all exits."""
     flops: int = 0
     """Operations for one input through all stages and heads, as counted by `drlctl.runtime.models.learn.counting`."""
 
@@ -152,7 +152,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     format: int = FORMAT
     model: str
     models: tuple[str, ...] = ()
-    """Of a task (runtime/models/building/combined.py): the model of each exit. Only the first runs on devices. Empty for one network."""
+    """The model of each exit in a task (runtime/models/building/combined.py). Only the first runs on devices. Empty for one network."""
     classes: tuple[str, ...]
     """Names of the classes of a classifier or detector. Empty for other models, and for those that were not trained."""
     answer: str = "class"
@@ -164,7 +164,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     input_names: tuple[str, ...] = ()
     """Names of the tensors of a request, in their order."""
     sampling_rate_hz: int = 0
-    """Of sounds, for a model whose input is their samples. 0: the input is something else."""
+    """The sampling rate of a model whose input is sound samples. 0: the input is something else."""
     standardises_sounds: bool = False
     """Whether the samples of a sound get the mean 0 and the variance 1."""
     pictures: PictureInput | None = None
@@ -187,7 +187,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Signs that its settings are wrong."""
     variants: dict[str, VariantInfo]
     lossy_choices: dict[str, Evidence] | None = None
-    """Those that were tested, by name. None for a model that comes with drlctl, and for one that an earlier drlctl built."""
+    """The evidence for each tested lossy choice, by name. None for a model that comes with drlctl, or that an earlier drlctl built."""
     dataset: str
     """Name of the training data; empty for an untrained model."""
     built_on: str
@@ -200,7 +200,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def evidence(self) -> dict[str, Evidence] | None:
-        """As in `JudgedModel`. A user's model that an earlier drlctl built has no evidence, so it is served exactly."""
+        """The evidence for each lossy choice. It is empty for a user's model that an earlier drlctl built, which is thus served exactly."""
         has_own_data = "/" in self.dataset or "\\" in self.dataset  # a built-in data set has a name, and a user's has a path
         if self.lossy_choices is None and (self.own_inputs or has_own_data):
             return {}
@@ -255,7 +255,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def frame(self) -> Frame:
-        """The size of the input of a model for pictures, and how they get it."""
+        """The input size of a model for pictures, and the preprocessing that fits pictures to it."""
         _, _, height, width = self.input.shape
         return Frame(height, width, self.pictures or PictureSpec())
 
@@ -328,7 +328,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return [(stage, stage + 1, exits.get(stage + 1)) for stage in range(self.num_stages)]
 
     def largest_segment(self, tier: Tier) -> tuple[int, int, int]:
-        """(start, stop, exit) of the most that a tier runs: the whole network, but on a device only the first model of a task."""
+        """(start, stop, exit) of the largest segment of a tier: the whole network, but on a device only the first model of a task."""
         exit = 0 if self.models and tier == "device" else len(self.exit_ends) - 1
         return 0, self.exit_ends[exit], exit
 

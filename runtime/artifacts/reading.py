@@ -13,12 +13,12 @@ CLASS = "class"
 LABELS = "labels"
 BOXES = "boxes"
 TENSORS = "tensors"
-"""Kinds of answers.  runtime/inference/quality.py has all."""
+"""The kinds of answers.  The full list is in runtime/inference/quality.py."""
 
 LOGITS = "logits"
 PROBABILITIES = "probabilities"
 MIN_LABEL_PROBABILITY = 0.5
-"""Of several labels, those count that are more likely than not."""
+"""In a multi-label answer, a label counts if it is more likely than not."""
 BINARY_TO_PAIR = {LOGITS: ((-0.5, 0.5), (0, 0)), PROBABILITIES: ((-1, 1), (1, 0))}
 """Gain and offset that turn the single score of a binary classifier into one for each class."""
 
@@ -37,7 +37,7 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     max_overlap: Fraction = 0.7
     """Of two objects of a class with a larger IoU, only the more likely one counts."""
     is_binary: bool = False
-    """Whether a classifier returns a single score for its two classes, that of the second."""
+    """Whether a classifier with two classes returns only one score, for the second class."""
 
     def expand_scores(self, scores: np.ndarray) -> np.ndarray:
         """The model's scores [..., C], or [..., 1] if it is binary -> a score for each class, float64 [..., C].

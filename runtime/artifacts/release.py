@@ -31,7 +31,7 @@ class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     digest: Digest
     files: tuple[StoredFile, ...]
-    """Those of its bundle.  With a chooser, the cost model of all decisions follows."""
+    """The files of the policy's bundle.  With a chooser, they are followed by the cost model of all decisions."""
     chooser: str = ""
     """The name of a rule, class or agent that chooses in place of the bundle's network."""
 
@@ -41,19 +41,19 @@ class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
 
     source: Name
     source_key: str
-    """Its public key, so that the move does not hold for a later machine of that name."""
+    """The public key of `source`, so that the move does not apply to a later machine of the same name."""
     target: Name
     target_address: Address
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
-    """What the nodes of a site run."""
+    """The models, policies and settings that the nodes of a site run."""
 
     number: AtLeastOne
     models: tuple[ReleasedModel, ...]
     """Empty if the nodes have models of their own."""
     policies: dict[Name, ReleasedPolicy]
-    """By model."""
+    """Model name -> its policy."""
     moves: tuple[ReleasedMove, ...] = ()
     description: str = ""
     """The site's settings, as the text of a scenario file (drlctl/site/description.py)."""
@@ -101,7 +101,7 @@ def write_release(release: Release, key: OwnKey) -> bytes:
 
 
 def read_release(data: bytes) -> Release:
-    """The release in a file, without a look at its signature.  Raises InvalidRelease."""
+    """Decode the release in a file without checking its signature.  Raises InvalidRelease."""
     try:
         return msgspec.json.decode(msgspec.json.decode(data, type=_Signed).release, type=Release)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"\.?[0-9a-f]{64}")
 LEFT_BEHIND_S = 86400.0
-"""Older temporary files are left over from interrupted writes and downloads."""
+"""Temporary files older than this are left over from interrupted writes and downloads."""
 
 
 class FilePart(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,14 +105,14 @@ class ArtifactStore:
         self._touch(path)
 
     def keep_unsaved(self) -> None:
-        """Store those of `unsaved` for which there is room."""
+        """Store the files in `unsaved` for which there is room now."""
         for sha256, data in list(self.unsaved.items()):
             with suppress(NotStored):
                 self.keep(sha256, data)
                 del self.unsaved[sha256]
 
     def beginning(self, sha256: str) -> bytes:
-        """What `add_part` has stored of a file. It is not verified."""
+        """Read the beginning of a file, as far as `add_part` has stored it. It is not verified."""
         try:
             return (self.directory / f".{sha256}").read_bytes()
         except OSError:

@@ -18,7 +18,7 @@ DATATYPES = {
     **{f"FP{bits}": f"float{bits}" for bits in (16, 32, 64)},
     BYTES: TEXT,
 }
-"""The name of a type in the Open Inference Protocol -> ours."""
+"""The name of a type in the Open Inference Protocol -> its name in drlctl."""
 DATATYPE_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 
 

@@ -33,7 +33,7 @@ class ComputePower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             raise InvalidConfig(f"busy_watts must be at least idle_watts, got {got}: give both")
 
     def above_idle_joules(self, compute_s: Any) -> Any:
-        """(busy - idle) * compute_s."""
+        """The energy of computing above the idle power: (busy - idle) * compute_s."""
         return (self.busy_watts - self.idle_watts) * compute_s
 
 
@@ -46,11 +46,11 @@ class RadioStates(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     promotion_s: NotNegative = 0.0
     """Time that an idle radio needs before it can transmit."""
     promotion_watts: NotNegative = 0.0
-    """Power during that time."""
+    """Power during the promotion."""
     tail_s: NotNegative = 0.0
     """Time from the end of the last transmission until the radio is idle."""
     tail_watts: NotNegative = 0.0
-    """Power during that time."""
+    """Power during the tail."""
     receive_slope_watts_per_byte_per_s: NotNegative = 0.0
     """Increase of the power with the rate of receiving."""
 

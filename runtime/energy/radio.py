@@ -51,7 +51,7 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def active_joules(power: RadioPower, transmission: Transmission) -> float:
-    """slope * bytes + base * duration."""
+    """The radio's energy while it transmits: slope * bytes + base * duration."""
     up = transmission.direction == "up"
     if up:
         slope = power.slope_watts_per_byte_per_s
@@ -61,7 +61,10 @@ def active_joules(power: RadioPower, transmission: Transmission) -> float:
 
 
 def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
-    """(seconds of promotion, marginal joules of promotion and tail) of a transmission `idle_s` after the last: finite floats or arrays."""
+    """The cost of a transmission `idle_s` after the last one: (seconds of promotion, marginal joules of promotion and tail).
+
+    `idle_s` and the results are finite floats or arrays.
+    """
     is_asleep = idle_s > states.tail_s
     promotion_s = is_asleep * states.promotion_s
     tail_s = is_asleep * states.tail_s + (1 - is_asleep) * idle_s

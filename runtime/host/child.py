@@ -1,4 +1,4 @@
-"""Child processes that tell when they are ready, and that end with their parent."""
+"""Child processes that report when they are ready, and that end with their parent."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.platforms import require_posix
 
 START_S = 60.0
-"""A node starts within 2 s on an idle core. On busy cores, at the lowest priority, it took more than 30 s. A process that ends while it
-starts is detected at once."""
+"""Time limit for a child to become ready. A node starts within 2 s on an idle core. On busy cores, at the lowest priority, it took more
+than 30 s. A process that ends while it starts is detected at once."""
 STOP_S = 5.0
 MAX_LOG_BYTES = 10_000_000
 NO_OUTPUT = "no error output"
@@ -163,7 +163,7 @@ class Process:
         return self._popen.returncode
 
     def wait_for_output(self, timeout_s: float) -> bool:
-        """Whether it is ready or has ended within this time."""
+        """Wait for the child's first output or its end. Returns whether either came within `timeout_s`."""
         assert self._popen.stdout is not None
         with selectors.DefaultSelector() as selector:
             selector.register(self._popen.stdout, selectors.EVENT_READ)
@@ -189,7 +189,7 @@ class Process:
 
 
 def _open_log(path: Path) -> IO[bytes]:
-    """Open a log to append to it. A long one is renamed first, so that there are two files of at most this length, and the last run."""
+    """Open a log to append to it. A log longer than `MAX_LOG_BYTES` is first renamed to `.old.log`, which replaces the older one."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if path.exists() and path.stat().st_size > MAX_LOG_BYTES:
         path.replace(path.with_suffix(".old.log"))

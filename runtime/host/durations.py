@@ -1,4 +1,4 @@
-"""Durations of jobs: estimates for those that are repeated, and the time that they take together."""
+"""Durations of jobs: estimates for repeated jobs, and the time in which any thread is busy."""
 
 from __future__ import annotations
 
@@ -82,6 +82,6 @@ class BusyTime:
                 self._earlier_s += time.perf_counter() - self._since_s
 
     def total_s(self) -> float:
-        """That time until now."""
+        """The busy time so far, including a block that is still running."""
         with self._lock:
             return self._earlier_s + (time.perf_counter() - self._since_s if self._num_inside else 0.0)

@@ -29,7 +29,7 @@ class JobThread(Generic[Job, Result]):
         done: deque[Result] | None = None,
         niceness: int = 0,
     ) -> None:
-        """`niceness`: as in `lower_priority`."""
+        """`niceness`: added to the thread's niceness to lower its priority, on Linux only."""
         self._niceness = niceness
         self._name = name
         self._perform = perform

@@ -28,7 +28,7 @@ SPINNER = Path(__file__).with_name("spin.py")
 def kept_awake(wanted: bool | None = None) -> Iterator[bool]:
     """Keep the processors busy during the block. Yields whether they are.
 
-    None: only if `should_keep_awake`. Does nothing on systems without this scheduling class.
+    With `wanted` None, `should_keep_awake` decides. Does nothing on systems without the scheduling class SCHED_IDLE.
     """
     if not hasattr(os, "SCHED_IDLE") or not (should_keep_awake() if wanted is None else wanted):
         yield False

@@ -16,7 +16,7 @@ from pathlib import Path
 
 SYSTEM = Path("/")
 OPEN_FILES = 8192
-"""As in the systemd units. macOS allows 10,240."""
+"""The limit of open files that a process asks for. The systemd units set the same one. macOS allows 10,240."""
 
 
 def usable_processors() -> float:
@@ -70,7 +70,7 @@ def allow_open_files() -> None:
 
 
 def return_free_memory() -> None:
-    """Give the system the memory that the C library's allocator keeps after it was freed. Only glibc can."""
+    """Return to the system the freed memory that the C library's allocator still holds. Does nothing without glibc."""
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
 

@@ -24,7 +24,7 @@ LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERR
 MAX_WARNINGS = 20
 """Most warnings or errors of one kind in a minute."""
 MAX_NOTES = 1000
-"""The same for lines below that level, such as the one for each machine that joins."""
+"""Most lines of one kind in a minute below the level WARNING, such as the line for each machine that joins."""
 
 
 def configure() -> None:
@@ -51,7 +51,7 @@ def log_state(text: str, details: Mapping[str, str | float], level: str = "info"
 class LineBudget(logging.Filter):
     """Limits the lines of each kind in a minute, so that peers can neither fill the disk nor crowd out other kinds.
 
-    A kind is a statement that logs, also in a library, or the text of a change of state.
+    A kind is one logging statement in the code, also in a library. For changes of state, it is their text.
     """
 
     def __init__(self) -> None:

@@ -35,7 +35,10 @@ def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Seq
 
 
 def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
-    """Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime runs these files."""
+    """Whether tensors have the dtypes and the fixed shapes of an exit's outputs.
+
+    Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime runs these files.
+    """
     if not 0 <= exit < len(manifest.exit_ends):
         return False
     info = manifest.variants[variant]
@@ -56,7 +59,7 @@ def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np
 
 
 def best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
-    """The most likely class of a classifier, and its probability.  None as for `class_probabilities`, and for several labels."""
+    """The most likely class of a classifier, and its probability.  None for other answers, also multi-label ones, and for a batch."""
     if manifest.answer == CLASS:
         probabilities = class_probabilities(manifest, outputs)
     else:

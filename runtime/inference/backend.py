@@ -34,13 +34,13 @@ from drlctl.runtime.inference.sessions import Feed, ProviderSession
 log = logging.getLogger(__name__)
 
 CHECK_LIMIT_S = 3.0
-"""A check waits so much longer than the model's reference time."""
+"""The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
-"""An answer is late after so many times the longest recent duration, plus a pause of the host."""
+"""An answer is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host."""
 MAX_WORKERS, LEAST_GAIN = 32, 1.2
-"""The node doubles its simultaneous requests while that raises the throughput by this factor."""
+"""The node doubles its simultaneous requests, up to `MAX_WORKERS`, while that raises the throughput by the factor `LEAST_GAIN`."""
 MEASURING_S, MEASURING_PERIOD_S = 0.5, 600.0
-"""How long it tries each number, and how often an idle node measures again."""
+"""How long the node tries each number of simultaneous requests, and the time after which an idle node measures again."""
 ROUNDING = 1e-6
 """The relative error of a few operations in float32."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
@@ -82,13 +82,16 @@ class BackendSession:
 
     @property
     def provider(self) -> str:
-        """The name of what computes now."""
+        """The name of the provider that computes now: the backend, or the local session's while the server is not in use."""
         if self.fallback:
             return self._local.provider
         return BACKEND
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
-        """As `ProviderSession.run`. An input that fails here too is no fault of the server."""
+        """Compute the outputs on the server, or locally if it is not in use or fails. The arguments are those of `ProviderSession.run`.
+
+        An input that also fails locally does not count as the server's fault.
+        """
         outputs = error = None
         try:
             outputs = None if self.fallback else self._ask(feed, self._find_limit_s(feed))
@@ -129,7 +132,7 @@ class BackendSession:
             self.fallback = ""
 
     def _compute_reference(self, feed: Feed | None) -> _Probe | None:
-        """The reference for an input, if it tells anything. A detector that finds nothing agrees with any other."""
+        """The local outputs for an input; None if they are useless for a comparison, as when a detector finds nothing."""
         if feed is None or not _are_finite(list(feed.values())):
             return None
         try:
@@ -153,14 +156,14 @@ class BackendSession:
             self._is_binary = False
 
     def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
-        """An input on which the server is wrong becomes the probe, so that the server must get it right to return."""
+        """Raise BackendError if the outputs are wrong. That input becomes the probe, which the server must pass to be used again."""
         difference = difference_of(outputs, probe.outputs)
         if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
             self._probe = probe
             raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
 
     def _is_stable(self, probe: _Probe) -> bool:
-        """Whether the reference stays the same under errors of rounding. If not, a right server may differ too."""
+        """Whether the reference outputs stay the same under rounding errors in the input. If not, a correct server may differ too."""
         rng = np.random.default_rng(0)
         floats = {name: tensor for name, tensor in probe.feed.items() if tensor.dtype.kind == "f"}
         moved = {name: np.asarray(tensor * rng.normal(1, ROUNDING, tensor.shape), tensor.dtype) for name, tensor in floats.items()}
@@ -195,7 +198,7 @@ class BackendSession:
         return outputs
 
     def _describe(self, outputs: list[np.ndarray], is_usual: bool) -> list[object]:
-        """What the outputs of all inputs have in common, or those of all inputs with the probe's shape."""
+        """The types and shapes of outputs, to compare with the probe's. Exact shapes count only for fixed-shape models and usual inputs."""
         has_fixed_shapes = is_usual and not self._manifest.variants[self._manifest.full_variant].varying
         as_declared = [own.allows(tensor.shape) for own, tensor in zip(self._manifest.own_outputs, outputs, strict=False)]
         return [as_declared, [(tensor.dtype, tensor.shape if has_fixed_shapes else tensor.ndim) for tensor in outputs]]

@@ -28,7 +28,7 @@ JSON_LENGTH = "Inference-Header-Content-Length"
 
 
 class BackendError(SystemFailure):
-    """The server gave no usable answer. `status`: that of HTTP, if the input may be the cause."""
+    """The server gave no usable answer. `status`: the HTTP status if the input may be the cause, else 0."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -97,7 +97,7 @@ class BackendConnection:
             self._http.close()
 
     def _connect(self, limit_s: float) -> http.client.HTTPConnection:
-        """It reads the files anew, because tokens and certificates get renewed."""
+        """Make a connection. The token and the certificates are read each time, because they get renewed."""
         if self._config.token_file:
             self._headers["Authorization"] = "Bearer " + "".join(Path(self._config.token_file).read_text("latin-1").split())
         if self._url.scheme == "http":

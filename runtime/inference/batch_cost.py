@@ -14,7 +14,7 @@ from drlctl.runtime.messages import Tier
 
 ROUNDS = 5
 LONG_S = 2.0
-"""Time after which no further round begins, if there are two."""
+"""Time after which no further round begins, once two rounds are complete."""
 
 
 def fixed_fractions(engine: Engine, batching: BatchingConfig, tier: Tier = "edge") -> dict[str, float]:

@@ -39,7 +39,7 @@ class _Candidates(NamedTuple):
     probabilities: np.ndarray
 
     def choose_classes(self, min_confidence: float) -> np.ndarray:
-        """The confident ones with their most likely class, [N, 6].  Finding the classes of all would take milliseconds."""
+        """The confident candidates with their most likely class, [N, 6].  Finding the classes of all would take milliseconds."""
         confidences = self.probabilities.max(axis=1)
         kept = confidences > min_confidence
         return np.column_stack([self.corners[kept], self.probabilities[kept].argmax(axis=1), confidences[kept]])
@@ -57,7 +57,7 @@ class Layout(NamedTuple):
     has_duplicates: bool
     """Whether it needs non-maximum suppression."""
     classes: tuple[int, int] | None = None
-    """The axis of the first tensor that has the classes, and how many other values it has.  None: the detector returns their numbers."""
+    """(class axis of the first tensor, number of values on it that are no classes).  None: the detector returns class numbers."""
     num_unnamed: int = 1
     """The number of tensors, if `outputs` is empty."""
 
@@ -255,4 +255,4 @@ LAYOUTS = {
     ),
     "torchvision": Layout("boxes [N, 4] in pixels, labels [N] and scores [N]", (("boxes",), ("labels",), ("scores",)), _torchvision, False),
 }
-"""Layouts by name.  Those of detr and rt-detr have centre and size, and ssd and tensorflow corners, as shares of the input's size."""
+"""Layouts by name.  Four give boxes as shares of the input's size: detr and rt-detr as centre and size, ssd and tensorflow as corners."""

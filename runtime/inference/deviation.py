@@ -11,9 +11,9 @@ import numpy as np
 TOLERANCE = 1e-3
 """Largest relative difference of a faithful output.  Sums of float32 in another order differ by about 1e-6 to 1e-4."""
 SMALLEST_SCALE = 0.1
-"""Of a channel whose values are all near 0.  They have the rounding errors of the larger values that they were computed from."""
+"""Lowest relative scale of a channel whose values are all near 0.  These carry the rounding errors of the larger values they came from."""
 FEWEST_VALUES = 16
-"""Fewer values can be near 0 by chance."""
+"""A channel with fewer values than this may be near 0 by chance, so it does not get a smaller scale."""
 
 Tensors = Sequence[np.ndarray]
 
@@ -22,7 +22,7 @@ class Deviation(NamedTuple):
     """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
 
     relative: float = 0.0
-    """Divided by the expected magnitude plus that of its neighbours.  Infinite if integers differ."""
+    """The largest error relative to the expected magnitude plus that of its neighbours.  Infinite if integers differ."""
     absolute: float = 0.0
     error: str = ""
     """Why there is no answer."""

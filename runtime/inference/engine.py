@@ -54,7 +54,7 @@ class _Weights(NamedTuple):
 
     by_name: dict[str, ort.OrtValue]
     optimised: dict[bytes, OptimisedGraph] | None
-    """As in `Graph`."""
+    """A cache of optimised graphs by their original bytes. None for a small variant, whose sessions do not share weights."""
 
 
 class Engine:
@@ -109,7 +109,7 @@ class Engine:
 
     @property
     def concurrency(self) -> Concurrency | None:
-        """That of the backend, while it is in use."""
+        """The concurrency of the backend; None while no backend is in use."""
         if self.backend is not None and not self.backend.fallback:
             return self.backend.concurrency
         return None
@@ -190,7 +190,7 @@ class Engine:
         return _Chain([self._session(variant, *part) for part in parts])
 
     def _load_whole(self, variant: str, exit: int | None) -> _Runner | None:
-        """One session for all stages; None if it would run on the CPU, and copy too many weights."""
+        """Load one session for all stages; None if it would run on the CPU and copy too many weights."""
         info = self._info(variant)
         stop = self.manifest.num_stages
         if variant not in self._providers:
@@ -234,7 +234,7 @@ class Engine:
         return self._info(variant).segments[segment_key(*self.manifest.largest_segment(tier))]
 
     def _rank_providers(self, variant: str) -> tuple[str, ...]:
-        """Measure providers on the most that every tier runs. Raises MissingFile."""
+        """Rank the providers on the device's largest segment, which every tier can run. Raises MissingFile."""
         return rank_providers(self._graph(variant, 0, self._find_largest(variant, "device")))
 
     def _graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
@@ -341,7 +341,7 @@ class _Chain:
 
 
 def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list[np.ndarray]:
-    """Tensors of a cut for a measurement: random ones, except those that have sizes or settings."""
+    """Tensors of a cut for a measurement. They are random, except that tensors with sizes or settings get their recorded values."""
     tensors = [random_tensor(spec, rng) for spec in info.cuts[cut]]
     for index, tensor in enumerate(tensors):
         if (values := info.parameters.get(f"{cut}/{index}")) is not None:

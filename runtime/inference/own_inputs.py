@@ -46,5 +46,5 @@ class OwnInputs:
 
 
 def is_channels_last(own: TensorType) -> bool:
-    """Whether an input has pictures as [N, H, W, C], as those of TensorFlow do."""
+    """Whether an input takes pictures as [N, H, W, C], which is TensorFlow's layout."""
     return own.shape is not None and len(own.shape) == 4 and own.shape[3] in {1, 3} and own.shape[1] not in {1, 3}

@@ -45,7 +45,7 @@ class Provider(NamedTuple):
     devices: tuple[str, ...] = ("",)
     """Devices to measure if the configuration names no provider. "" is the default device."""
     exact_options: tuple[tuple[str, str], ...] = ()
-    """Options that keep it from computing float32 with fewer bits. Source: the provider's page in ONNX Runtime's documentation."""
+    """Options that prevent computing float32 with fewer bits. Source: the provider's page in ONNX Runtime's documentation."""
 
 
 PROVIDERS = {

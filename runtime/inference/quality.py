@@ -41,7 +41,7 @@ class Kind(NamedTuple):
     score: Callable[[np.ndarray, np.ndarray], float]
     """Score of a summary, compared with that of the reference."""
     change: str
-    """What a changed answer has, in words."""
+    """Describes how a changed answer differs, such as "another class"."""
     right_from: float
     """Smallest score of a right answer."""
     find_classes: Callable[[np.ndarray], np.ndarray] | None = None
@@ -83,14 +83,14 @@ def kind_of(manifest: Manifest) -> Kind:
 
 
 def name_classes(manifest: Manifest) -> dict[int, str]:
-    """The classes whose changed answers are counted apart.  Answers without classes all count as class 0."""
+    """Number -> name of the classes whose changed answers are counted separately.  Answers without classes all count as class 0."""
     if KINDS[manifest.answer].find_classes is None:
         return {0: "all"}
     return dict(enumerate(manifest.classes))
 
 
 def find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
-    """Those of them that occur in the summary of an answer."""
+    """The classes that occur in the summary of an answer.  Answers without classes count as class 0."""
     find = KINDS[manifest.answer].find_classes
     if find is None:
         return frozenset([0])
@@ -98,7 +98,7 @@ def find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
 
 
 def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
-    """The summaries of N answers as one array [N, ...].  Those of answers with fewer values are followed by zeros."""
+    """The summaries of N answers as one array [N, ...].  Shorter summaries are padded with zeros."""
     shape = np.max([summary.shape for summary in summaries], axis=0)
     return np.stack([_padded(summary, shape) for summary in summaries])
 
@@ -119,7 +119,7 @@ def lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
-    """The lowest of all tensors [T, N]; 0 if it is negative."""
+    """The lowest cosine similarity of corresponding rows of two arrays [T, N]; 0 if it is negative."""
     lengths = np.linalg.norm(found, axis=1) * np.linalg.norm(expected, axis=1)
     return float(np.clip((found * expected).sum(axis=1) / np.maximum(lengths, _TINY), 0.0, 1.0).min())
 
@@ -127,8 +127,8 @@ def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
 def relative_accuracy(found: np.ndarray, expected: np.ndarray) -> float:
     """1 - the largest relative error of a value in the tensors [T, N]; 0 if it is negative.
 
-    An error is relative to the value plus the first decile of its tensor's magnitudes, which counts up to 1.  So confidences count
-    beside positions in pixels.
+    An error is relative to the value's magnitude plus the first decile of its tensor's non-zero magnitudes, which is capped at 1.  So
+    errors in confidences count even in a tensor that also has positions in pixels.
     """
     magnitudes = np.abs(expected)
     small = [[np.quantile(row[row > 0], 0.1, method="lower") if row.any() else 0.0] for row in magnitudes]

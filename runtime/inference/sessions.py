@@ -1,4 +1,4 @@
-"""ONNX Runtime sessions on execution providers. A provider that fails gives way to the next one, and is tried again later.
+"""ONNX Runtime sessions on execution providers. A provider that fails is replaced by the next one, and is tried again later.
 
 ONNX Runtime replaces failing providers too, but only for some errors, and it prints to standard output.
 """
@@ -49,7 +49,7 @@ class Graph(NamedTuple):
     """A graph with the weights that are not in its file."""
 
     name: str
-    """For log messages."""
+    """The graph's name in log messages."""
     data: bytes
     weights: Mapping[str, ort.OrtValue]
     """Sessions copy them. Source: AddExternalInitializers in ONNX Runtime's C API."""
@@ -121,7 +121,7 @@ class ProviderSession:
 
     @property
     def fallback(self) -> str:
-        """Why it does not use the first provider; empty if that has not failed."""
+        """Why the session does not use the first provider; empty if no provider has failed."""
         failures = self._failures.copy().items()
         return next((f"{self.provider} computes in place of {provider}: {error}" for provider, error in failures), "")
 
@@ -171,14 +171,14 @@ class ProviderSession:
         self.provider = provider
         shared = session.shared.values() if isinstance(session, _SharingSession) else ()
         self.shared_bytes = sum(map(num_bytes, shared))
-        """Size of the weights of which it has no copy."""
+        """Size of the weights that the session uses without a copy of its own."""
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1] and not self._retried:
             self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened
 
     def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, error: Exception) -> list[np.ndarray]:
-        """The first provider that succeeds stays in use. If all fail, the input is the cause, and nothing changes."""
+        """Try the next providers, and keep the first that succeeds. If all fail, the input is the cause, and nothing changes."""
         with self._changing:
             first = self._providers.index(self.provider) + (self.session is failed)  # another thread may have replaced the session
             for provider in self._providers[first:]:
@@ -235,7 +235,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
 
 
 class _SharingSession(ort.InferenceSession):  # type: ignore[misc]  # ONNX Runtime has no types
-    """A session that keeps the weights of which it has no copy."""
+    """A CPU session that uses shared weights without copying them, and keeps them alive."""
 
     def __init__(self, graph: Graph, optimised: OptimisedGraph) -> None:
         options = _cpu_options(graph._replace(weights=optimised.weights))

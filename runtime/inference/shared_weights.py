@@ -28,7 +28,7 @@ TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 
 DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
 """Numbers of fields and types. Source: onnx.proto. The package onnx would add 40 MB to a device."""
 _IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], bytes], ort.OrtValue] = WeakValueDictionary()
-"""By shape and hash. The sessions keep them."""
+"""The shared weights in memory, by shape and hash. The sessions keep them alive."""
 
 
 class OptimisedGraph(NamedTuple):
@@ -37,7 +37,7 @@ class OptimisedGraph(NamedTuple):
     data: bytes
     weights: dict[str, ort.OrtValue]
     shared: dict[str, ort.OrtValue]
-    """Those of `weights` that a session can use without a copy."""
+    """The subset of `weights` that a session can use without a copy."""
 
 
 def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
@@ -55,7 +55,7 @@ def num_bytes(value: ort.OrtValue) -> int:
 
 
 def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
-    """Optimise a graph as a session with these options would, which have its weights. It changes the options.
+    """Optimise a graph as a session with these options would. The options must contain the graph's weights, and are modified.
 
     Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot be read, and the errors of ONNX Runtime.
     """

@@ -23,24 +23,24 @@ from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT, limit_slowdown
 
 MEASURING_S, MOST_RUNS = 0.2, 10
-"""A variant runs until one of the two is reached.  A quota of processor time shows only in runs longer than its period, usually 0.1 s."""
+"""A variant is timed until either limit is reached.  A CPU quota shows only in runs longer than its period, usually 0.1 s."""
 FEWEST_ROUNDS = 2
 """Runs of each single stage, however long they take.  The first one is slowed by its allocations."""
 LONG_RUN_S = 1.0
-"""A first run that takes longer is the measurement.  Else it only warms up."""
+"""A first run that takes longer than this is used as the measurement.  A shorter one is only a warm-up."""
 WINDOW_S, FEWEST_RUNS, MOST_KEPT = 4.0, 5, 64
-"""The requests of this time count, but at least and at most so many."""
+"""The estimate uses the requests of the last WINDOW_S seconds, but at least FEWEST_RUNS and at most MOST_KEPT requests."""
 SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
 """A speed that differs by this factor is reported after this time, because each change costs devices some milliseconds."""
 LARGE_CHANGE = 1.5
-"""One that differs by this factor is reported at once."""
+"""A speed that differs from the reported one by this factor is reported at once."""
 SUDDEN_RUNS, SUDDEN_S = 2, 0.25
-"""Older requests do not count if so many in a row, which took so long together, all differ from them by LARGE_CHANGE.
+"""Older requests are ignored if the last SUDDEN_RUNS or more, which took SUDDEN_S together, all differ from them by LARGE_CHANGE.
 A single request shows a recovery if it was twice as fast as the older ones, and faster by SUDDEN_S."""
 
 
 class Timing(NamedTuple):
-    """The duration of some work, and that on the host that built the model."""
+    """The duration of some work on this host, and its reference duration on the host that built the model."""
 
     took_s: float
     reference_s: float
@@ -134,7 +134,10 @@ class _Recent:
             self._timings.append((at_s, timing))
 
     def ratio(self, fewest: int) -> float | None:
-        """Their total over the total reference, without the slowest of several, because hosts stall; None with fewer than `fewest`."""
+        """Total time over total reference time of the recent timings; None with fewer than `fewest` timings.
+
+        The slowest of several is left out, because hosts stall.
+        """
         kept = self._timings.copy()
         if len(kept) < fewest:
             return None
@@ -146,7 +149,7 @@ class _Recent:
         return float(took_s / reference_s)
 
     def follow_jump(self, usual: float) -> float:
-        """The ratio of the last timings if they have suddenly left the usual one, and else that."""
+        """The time ratio of the last timings if they suddenly differ from `usual`; otherwise `usual`."""
         ratios = []
         total_s = 0.0
         for _, timing in reversed(self._timings.copy()):
@@ -176,7 +179,7 @@ class SpeedEstimate:
         self._stages, self._decoding = _Recent(), _Recent()
 
     def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool, is_whole: bool = True) -> None:
-        """Add the work of one request.  Work that it did not have has the reference time 0.  `is_alone`: whether it had all threads."""
+        """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads."""
         speed = self._measured or Speed()
         slowdown = speed.of(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
         self._stages.add(Timing(stages.took_s, stages.reference_s * slowdown), at_s)

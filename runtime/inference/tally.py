@@ -11,10 +11,10 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 ALL = -1
-"""Stands for all classes together."""
+"""The class number that stands for all classes together."""
 TRUST = math.log(20)
 ALARM = math.log(1000)
-"""With a limit of 1 %, four changed answers in a row reach it.  Trust takes 446 unchanged ones of each class."""
+"""The CUSUM threshold.  With a limit of 1 %, four changed answers in a row reach it.  Trust takes 446 unchanged ones of each class."""
 
 
 @dataclass(slots=True)
@@ -33,9 +33,9 @@ class Tally:
 
     classes: dict[int, ClassCounts] = field(default_factory=dict)
     failed_class: int | None = None
-    """The class in which it last failed.  From then on, the evidence of the build does not count."""
+    """The class in which the choice last failed.  After a failure, the evidence from the model's build does not count."""
     was_served: bool = False
-    """Whether any client has had an answer of it."""
+    """Whether any client has received an answer computed with this choice."""
 
     def add(self, classes: Collection[int], is_changed: bool, limit: float) -> bool:
         """Count an answer with these classes, and return whether the choice has failed now."""

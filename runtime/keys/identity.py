@@ -1,6 +1,6 @@
 """A key identifies a host or a user. It authenticates connections with CURVE, and signs releases with Ed25519.
 
-The public key is that of Ed25519, as 64 hexadecimal digits. CURVE uses the same key in the form of X25519, converted as libsodium's
+The public key is an Ed25519 key, as 64 hexadecimal digits. CURVE uses the same key in the form of X25519, converted as libsodium's
 crypto_sign_ed25519_pk_to_curve25519 and crypto_sign_ed25519_sk_to_curve25519 do.
 """
 
@@ -26,7 +26,7 @@ class OwnKey:
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         self.public = self._key.public_key().public_bytes_raw().hex()
         self.curve_secret = hashlib.sha512(seed).digest()[:32]
-        """The secret key of X25519, which sets and clears the bits that it must."""
+        """The X25519 secret key. It is not clamped, because X25519 does that itself."""
         self.curve_public = curve_key(self.public)
 
     def sign(self, data: bytes) -> str:
@@ -53,7 +53,7 @@ def is_signed(data: bytes, signature: str, public: str) -> bool:
 
 @lru_cache(8192)
 def curve_key(public: str) -> bytes:
-    """The public key of X25519 that belongs to a public key of Ed25519. Raises InvalidConfig if that is none.
+    """The X25519 public key that belongs to an Ed25519 public key. Raises InvalidConfig for a malformed or weak key.
 
     u = (1 + y) / (1 - y). Source: RFC 7748, section 4.1.
     """

@@ -51,13 +51,13 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """The holder of a key."""
 
     name: str
-    """Of a node that takes part in training jobs: the node's name."""
+    """The holder's name. For a node that takes part in training jobs, it is the node's name."""
     key: str
     roles: tuple[Role, ...]
     is_self: bool = False
     """Whether it is the key of this keyring, which may do everything."""
     addresses: tuple[str, ...] = ()
-    """Of a server in a site: where a node of the tier below finds it."""
+    """For a server in a site: the addresses at which nodes of the tier below reach it."""
 
     @property
     def is_trusted(self) -> bool:
@@ -162,7 +162,7 @@ def make_keys(folder: Path) -> None:
 
 
 def read_token(folder: Path) -> str:
-    """The password of the status pages. A lost one is replaced. If the disk takes no new one, nobody knows it."""
+    """The password of the status pages. A missing one is replaced. If the new one cannot be saved, only this process knows it."""
     path = folder / "http.token"
     with suppress(OSError, ValueError):
         if len(token := path.read_text(encoding="ascii").strip(" \t\r\n\0")) >= MIN_TOKEN_CHARS:
@@ -175,7 +175,7 @@ def read_token(folder: Path) -> str:
 
 
 def hold_allowed(folder: Path, holders: tuple[Holder, ...]) -> None:
-    """Let this process use these keys in place of the folder's list, or without any that list again."""
+    """Make this process use these keys in place of the folder's list. An empty tuple restores that list."""
     if not holders:
         _in_memory.pop(folder, None)
     else:

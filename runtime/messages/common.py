@@ -21,7 +21,7 @@ Status = Literal["ok", "deadline", "overload", "peer_lost", "bad_input", "intern
 """`ok`, or the reason why a request failed."""
 
 DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
-"""`policy`: that of the release. `controller`: the client of an episode, which was asked. `client`: it came with the request."""
+"""`policy`: the release's policy. `controller`: the client of an episode, when asked. `client`: the decision came with the request."""
 
 Reason = Literal[
     "policy",

@@ -21,7 +21,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
 
     sequence: int
     sender: Name | None = None
-    """Its name, if the topology has named nodes. The receiver emulates the link of that name."""
+    """The sender's name, if the topology has named nodes. The receiver emulates the link of that name."""
 
 
 class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -35,11 +35,11 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     others_shares: tuple[Fraction, ...] = ()
     """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/protocol/peers/contention.py)."""
     num_others: Count = 0
-    """Nodes below it, beside the receiver, that have lately sent a heartbeat."""
+    """Number of nodes below the sender, other than the receiver, that have recently sent a heartbeat."""
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A node that will stop, to the nodes below: give it no further work. They repeat it when it has none of theirs.
+    """A stopping node to the nodes below: send no further work. They send it back once they have no work left on that node.
 
     A device also sends it to an edge that it has left for another one.
     """
@@ -60,7 +60,7 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     is_guest: bool = False
     """The nodes keep the caches that clients share, even if no other client is present."""
     client: int = 0
-    """The sender's number of the client, as in Work."""
+    """The number that the sender has given the client."""
 
 
 class ResumeEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -73,7 +73,7 @@ class ResumeEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_de
     elapsed_s: NotNegative
     """Time since the episode's time zero, without the pauses."""
     client: int = 0
-    """As in StartEpisode."""
+    """The number that the sender has given the client."""
 
 
 class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -81,7 +81,7 @@ class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_d
 
     seed: int
     client: int = 0
-    """As in StartEpisode."""
+    """The client number of the StartEpisode that this answers."""
 
 
 class StatusQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -150,21 +150,21 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     decisions: tuple[DecisionCount, ...] = ()
     """Device only: the ended requests that had a decision."""
     latencies: LatencyCounts | None = None
-    """Device only."""
+    """Device only: the histogram of the latencies of answered requests."""
     drift: tuple[Drift, ...] = ()
     """Device only: measured times against those of its policy's cost model, or of its fallback's."""
     policy: PolicyView | None = None
-    """Device only."""
+    """Device only: how the device gets its decisions."""
     edges: tuple[EdgeView, ...] = ()
     """Device only: the edges that it knows."""
     moved_to: str | None = None
     """Edge only: address of the edge to which its service has moved."""
     software: Software = ""
     upgrades: tuple[str, ...] = ()
-    """For each process of another version that it does not understand, a sentence that says which to upgrade."""
+    """For each peer with an incompatible version, a sentence that says which side to upgrade."""
     release: ReleaseView = ReleaseView()
     routes: RouteReports = ()
-    """Device only."""
+    """Device only: a report on each edge that the device knows."""
     deadline_s: NotNegative = 0.0
     """Of a device: `workload.deadline_s` of its site; 0 if it has none."""
     goals: GoalViews = ()
@@ -180,17 +180,17 @@ class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     decisions: dict[str, int] = {}
     """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
     problems: tuple[Problem, ...] = ()
-    """The first few of each kind."""
+    """The site's problems, limited to the first few of each kind."""
     unconfirmed: dict[Tier, list[str]] = {}
     """The first few machines of each tier that have not confirmed the last removal."""
     page: str = ""
     """Address of the live page; empty for none."""
     software: Software = ""
     device_software: dict[str, Software] = {}
-    """Name of a device -> its version; of the first few devices that have another one than the controller."""
+    """Device name -> its drlctl version, for the first few devices whose version differs from the controller's."""
     rollout: RolloutView = RolloutView()
     num_devices: Count = 0
-    """The devices that it follows."""
+    """Number of devices that the controller follows."""
     routes: RouteMap = RouteMap()
-    """Of all its devices, with their recent requests."""
+    """The routes of all the controller's devices, with their recent requests."""
     goals: tuple[GoalSummary, ...] = ()

@@ -34,7 +34,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Answer to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
 
     request_id: int
-    """0 if nobody has asked."""
+    """The id of the OfferQuery; 0 for an offer that the edge sends unasked."""
     name: Name
     instance: Name
     """Identifies the edge's process, which may have several addresses."""
@@ -48,7 +48,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class TakeOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Operator to an edge: copy the result cache of the edge at `source`. With the same id again: how far is it?"""
+    """Operator to an edge: copy the result cache of the edge at `source`. Repeated with the same id, it asks for the progress."""
 
     request_id: int
     source: Address
@@ -65,7 +65,7 @@ class TakenOver(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_answers: Count = 0
     """Cached answers that it has stored."""
     last: Count = 0
-    """As in CachePage."""
+    """The number of the last copied answer in the source's cache."""
 
 
 class CacheQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -80,7 +80,7 @@ class CachePage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int
     last: Count
-    """Number of the last of them."""
+    """The number of the last answer in this page."""
     has_more: bool
 
 
@@ -97,7 +97,7 @@ class DevicesReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_devices: Count
     """Devices that still use the edge."""
     devices: tuple[Name, ...]
-    """Names of the first of them."""
+    """Names of the first few devices that still use the edge."""
 
 
 ServiceQuery = OfferQuery | TakeOver | CacheQuery | DevicesQuery

@@ -33,7 +33,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An Outcome in short form, without the answer, because it may share a slow link with the requests."""
 
     request_id: int
-    """As in the request's Observation."""
+    """The id that the request has in its Observation."""
     status: Status
     decision: Decision | None
     decided_by: DecidedBy
@@ -50,7 +50,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_comparable: bool
     """Whether it ran as predictions assume: decided once, and without cache or batch."""
     correct: bool | None = None
-    """As in the Outcome, like the next."""
+    """Whether the prediction is right; None without a label."""
     route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
 
     @property
@@ -64,10 +64,10 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     """How a request got its decision."""
 
     observation: Observation
-    """The first one, if the request was decided again."""
+    """The observation for the decision; the first one if the request was decided again."""
     reason: Reason
     digest: Digest = ""
-    """The policy that had the request; empty for none."""
+    """Digest of the policy that was responsible for the request; empty for none."""
     turn: Count | None = None
     """The number of the turn, if the request belongs to a trial."""
     age_s: Amount = 0.0
@@ -111,7 +111,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     links: Annotated[tuple[LinkView, ...], msgspec.Meta(max_length=2)]
     ended: Annotated[tuple[Ended, ...], msgspec.Meta(max_length=MAX_ENDED)]
     origins: Annotated[tuple[DecisionOrigin, ...], msgspec.Meta(max_length=MAX_ENDED)] = ()
-    """Of the ended requests that had an observation."""
+    """The origins of the decisions, for the ended requests that had an observation."""
     policy: PolicyView = PolicyView()
     is_idle: bool = False
     """Whether the next report may take IDLE_PERIOD_S."""
@@ -122,7 +122,7 @@ class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """From the policies in use, the worst first."""
     goals: GoalViews = ()
     num_omitted: Count = 0
-    """Requests before these that no report has, because of the budget for traffic."""
+    """Number of earlier requests that were left out of all reports because of the traffic budget."""
     condition: Condition = Condition()
 
     @property

@@ -1,4 +1,4 @@
-"""The goals of a device's owner, and how the device stands with each."""
+"""The goals of a device's owner, and how well the device meets each."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Goals(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def has_prices(self) -> bool:
-        """Whether a device turns any of them into a price."""
+        """Whether any goal is set that a device turns into a price: `in_time` or a budget."""
         return bool(self.in_time or self.traffic_bytes or self.energy_joules)
 
 
@@ -40,15 +40,15 @@ NO_GOALS = Goals()
 
 
 class GoalView(msgspec.Struct, frozen=True, array_like=True):
-    """How a device stands with one goal."""
+    """How well a device meets one goal."""
 
     name: GoalName
     state: GoalState
     limit: NotNegative
     value: NotNegative
-    """In the last period.  For changed answers, it is the highest audited share of a choice in use."""
+    """The value reached in the last period.  For changed answers, it is the highest audited share of a choice in use."""
     price: NotNegative = 0.0
-    """As in Observation."""
+    """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a joule."""
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
 
     def describe(self) -> str:
@@ -78,7 +78,7 @@ class GoalSummary(msgspec.Struct, frozen=True):
 
     device: str
     worst: GoalView
-    """That device's."""
+    """The goal's state on `device`, which is the worst device."""
     num_devices: dict[GoalState, Count]
 
     def describe(self) -> str:

@@ -43,7 +43,7 @@ class Problem(msgspec.Struct, frozen=True):
 
     @property
     def topic(self) -> str:
-        """What stays the same while its figures change: its kind, or a goal with its state."""
+        """A key that stays the same while the problem's figures change: its kind, or a goal with its state."""
         if self.kind == "goal":
             return self.text.partition(" on ")[0]
         return self.kind
@@ -53,8 +53,8 @@ class Condition(msgspec.Struct, frozen=True, array_like=True):
     """What only a node itself knows about its health."""
 
     instance: Annotated[str, msgspec.Meta(max_length=16)] = ""
-    """Random for each process."""
+    """A random id of the node's process."""
     membership: Count = 0
     """The number of the membership that it has applied; 0 outside a site."""
     faults: dict[ProblemKind, Error] = {}
-    """Each is the rest of a sentence that begins with the node's name."""
+    """Kind of problem -> its description, as the rest of a sentence that begins with the node's name."""

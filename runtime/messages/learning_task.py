@@ -24,7 +24,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     version: Version
     input: TensorSpec
-    """Of one example, with a batch of one. Pictures are uint8 [1, C, H, W]."""
+    """Shape and dtype of one example, with a batch of one. Pictures are uint8 [1, C, H, W]."""
     input_name: str = ""
     """The keyword by which the network takes it. Empty: by position."""
     pictures: dict[str, Any] | None = None
@@ -33,7 +33,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether the network takes pictures as floats, normalised as `pictures` says."""
     is_channels_last: bool = False
     sampling_rate_hz: Count = 0
-    """Of sounds, for a model whose input is their samples."""
+    """The sampling rate, for a model whose input is audio samples."""
     standardises_sounds: bool = False
     outputs: tuple[Count, ...] = (0,)
     """The places of the exits among the tensors that the network returns."""
@@ -44,11 +44,11 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     layout: str = ""
     """Digest of the names and shapes of the weights."""
     num_trained: Count = 0
-    """Values with gradients."""
+    """Number of values that have gradients."""
     num_parameters: Count = 0
-    """These and the running statistics, which every round sends (runtime/training/common/flat.py)."""
+    """Number of trained values and running statistics, which every round sends (runtime/training/common/flat.py)."""
     num_frozen: Count = 0
-    """The other values, which a client gets once."""
+    """Number of frozen values, which a client gets only once."""
     probe: tuple[float, ...] = ()
     """What the network answers with made-up weights, by which a node checks its code (runtime/training/common/probe.py). Empty: unknown."""
     new_classes: list[Count] = []

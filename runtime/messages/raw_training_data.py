@@ -26,7 +26,7 @@ class SplitStep(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """
 
     request_id: int
-    """Of the transfer, for its Ack."""
+    """The id of the transfer, which its Ack repeats."""
     job: str
     client: str
     round: Count
@@ -65,7 +65,7 @@ class Upload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Client to server: some of its examples. Two tensors follow: images [N, 1, ...] and labels int64 [N]."""
 
     request_id: int
-    """Of the transfer, for its Ack."""
+    """The id of the transfer, which its Ack repeats."""
     job: str
     client: str
     first: int

@@ -57,9 +57,9 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The releases of a node, by their numbers."""
 
     present: Count = 0
-    """The one in use; 0 for none."""
+    """The number of the release in use; 0 for none."""
     held: Annotated[tuple[Count, ...], msgspec.Meta(max_length=4)] = ()
-    """All that are ready for requests."""
+    """The numbers of all releases that are ready for requests."""
     error: Error = ""
     """Why it cannot load a release of the rollout."""
 
@@ -79,14 +79,14 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
     present: Count = 0
     """The number of the release in use; 0 for none."""
     label: str = ""
-    """Its models and their policies."""
+    """A description of the present release's models and their policies."""
     candidate: Count = 0
     phase: Literal["none", "fetching", "trial"] = "none"
-    """That of the candidate."""
+    """The phase of the candidate's rollout."""
     news: str = ""
     """How far the candidate is, or what became of the last one, as a sentence."""
     nodes: tuple[NodeReport, ...] = ()
-    """The connected nodes; of very many, first those that are behind."""
+    """The connected nodes. If there are too many to list, nodes that are behind have priority."""
     num_nodes: Count = 0
     num_more_behind: Count = 0
     """Nodes that are behind, and are not among `nodes`."""

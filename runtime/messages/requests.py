@@ -61,7 +61,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
 
     def candidate(self) -> Decision:
-        """The same without tau and route, as cost models have it."""
+        """This decision without tau and route, which is the form that cost models use."""
         if self.tau is None and not self.route:
             return self
         return msgspec.structs.replace(self, tau=None, route="")
@@ -135,18 +135,18 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     budget_s: float
     """Time from the arrival of this message until the answer must leave, so that it meets the request's deadline."""
     tenant: str = ""
-    """As in Submit."""
+    """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
-    """As in Submit."""
+    """Always compute the answer: no node uses or fills a cache or filter for this request."""
     client: int = 0
     """The sender's number of the client whose request it is. Sender, client and request id together identify a request; answers
     repeat the last two."""
     version: Version = ""
     """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
     attempt: int = 0
-    """How often the sender has stopped waiting for work with this id. Answers repeat it, so that a late one fits no later request."""
+    """How often the sender has given up on work with this id. Answers repeat it, so that a late answer matches no later request."""
     wants_objects: WantsObjects = False
-    """As in Submit. The node that computes the last stage finds them."""
+    """Whether to return a detector's objects in place of its tensors. The node that computes the last stage finds them."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -160,7 +160,7 @@ class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tru
 
     request_id: int
     client: int = 0
-    """As in Work."""
+    """The client number of the Work that this answers."""
     queue: tuple[NotNegative, Count] | None = None
     """The node's backlog in seconds and its number of waiting jobs, with this work if it was queued at once. None in training jobs."""
 
@@ -207,9 +207,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=
     reused: Reused = "no"
     reused_at: Tier | None = None
     client: int = 0
-    """As in Work."""
+    """The client number of the Work that this answers."""
     attempt: int = 0
-    """As in Work."""
+    """The attempt number of the Work that this answers."""
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -219,9 +219,9 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     status: Status
     message: str
     client: int = 0
-    """As in Work."""
+    """The client number of the Work that this answers."""
     attempt: int = 0
-    """As in Work."""
+    """The attempt number of the Work that this answers."""
 
 
 class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
@@ -298,13 +298,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     reused_at: Tier | None = None
     """Tier that had the answer."""
     tenant: str = ""
-    """As in Submit."""
+    """The tenant that the request named; empty: the nodes' first tenant."""
     batch: tuple[int, int, int] = (0, 0, 0)
     """Size of the batch that the request was computed in, per tier; 0 where nothing was computed."""
     first_decision: Decision | None = None
     """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
     next_version: Version = ""
-    """The version of the model for the client's next request; empty if it is that of this one."""
+    """The version of the model for the client's next request; empty if the version stays the same."""
     route: str = ""
     """The edge to which `decision` sent the request; empty for none."""
     next_deadline_s: NotNegative = 0.0

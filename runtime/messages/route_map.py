@@ -17,22 +17,22 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An edge as one device sees it. Figures that it does not know are 0."""
 
     edge: Name
-    """As in `Outcome.route`."""
+    """The edge's name, which `Outcome.route` also uses."""
     state: Name
-    """As in EdgeView."""
+    """`in use`, `ready`, or why the device does not use the edge."""
     slowdown: NotNegative = 0.0
     """Time of the full model there, over its reference time."""
     cores: Count = 0
     backlog_s: NotNegative = 0.0
     rate_bytes_per_s: NotNegative = 0.0
-    """Of the link to the edge."""
+    """The rate of the link to the edge."""
     reaches_cloud: bool = False
     num_sent: Count = 0
     """Requests since the device has started."""
 
 
 RouteReports = Annotated[tuple[RouteReport, ...], msgspec.Meta(max_length=MAX_EDGES)]
-"""Those of one device, its home edge first."""
+"""The route reports of one device, with its home edge first."""
 
 
 class MappedEdge(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +41,7 @@ class MappedEdge(msgspec.Struct, frozen=True, kw_only=True):
     seen: RouteReport
     """The best state, the median figures of the devices that see this state, and the requests of all."""
     speed: NotNegative
-    """Of one core, relative to the fastest edge; 0 if it is unknown."""
+    """The speed of one core, relative to the fastest edge; 0 if it is unknown."""
     num_devices: Count
     """Devices that use it now."""
 
@@ -53,15 +53,15 @@ class MappedDevices(msgspec.Struct, frozen=True, kw_only=True):
     """Such as `phone` or `48 x camera`."""
     num_devices: Count
     sent: dict[str, Count]
-    """Edge that they use, or have sent requests to -> number of these."""
+    """Edge that the devices use or have used -> number of requests that they have sent to it."""
     lost: tuple[str, ...]
     """Edges that do not answer them."""
 
 
 class RouteMap(msgspec.Struct, frozen=True, kw_only=True):
-    """Which devices use which edges. Of very many edges or groups, it has those with the most devices."""
+    """Which devices use which edges. If there are too many edges or groups, only those with the most devices are listed."""
 
     edges: tuple[MappedEdge, ...] = ()
     groups: tuple[MappedDevices, ...] = ()
     num_devices: Count = 0
-    """Also those that are in no group."""
+    """Number of all devices, including those in no listed group."""

@@ -41,7 +41,7 @@ class JoinQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int
     name: MachineName
-    """It gets a number if another machine has the same."""
+    """The requested name.  A number is appended if another machine already has it."""
     key: PublicKey
     proof: Annotated[str, msgspec.Meta(max_length=128)]
     """The token's public key, signed with `key`.  So nobody can claim the key of another."""
@@ -52,11 +52,11 @@ class MembershipQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int
     place: Place | None = None
-    """Of a server."""
+    """For a server: the hosts and the port at which it can be reached."""
     is_exact: bool = False
-    """Whether its operator has named the host.  If not, the controller puts first the one from which the question came."""
+    """Whether the server's operator has named its host.  If not, the controller lists the query's source address first."""
     number: Count | None = None
-    """Of the membership that a running node has.  None: a command asks, and wants only one answer."""
+    """The number of the membership that a running node has.  None: a command asks, and wants only one answer."""
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +73,7 @@ class Member(msgspec.Struct, kw_only=True):
     key: str
     tier: MemberKind
     place: Place | None = None
-    """Of a server, once it has started."""
+    """For a server that has started: the hosts and the port at which it can be reached."""
     token: str = ""
     """The id of the token with which it joined."""
 
@@ -92,7 +92,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     description: str = ""
     """Only for a trainer: the site's description."""
     number: Count = 0
-    """That of the site's last change."""
+    """The number of the site's last change."""
     controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
 
 

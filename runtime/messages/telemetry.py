@@ -35,7 +35,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     stage_percents: Annotated[tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
     """(variant, slowdown of each stage in percent of the variant's).  They are whole numbers, so that heartbeats stay small."""
     parts_factor: Slowdown = 1.0
-    """Parts of the full model are so many times slower, because a backend computes only the whole of it."""
+    """Extra slowdown of partial segments of the full model, because a backend computes only the whole model."""
 
     @property
     def slowdown(self) -> float:
@@ -95,16 +95,16 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     speeds: dict[Version, Speed] = {}
     """Version of a model -> the node's speed, once it is measured (runtime/node/workers/speed_meter.py)."""
     other_versions: tuple[Version, ...] = ()
-    """Versions that it holds beside those, during a rollout."""
+    """Model versions that the node holds during a rollout, in addition to `versions`."""
     mean_jobs: NotNegative = 0.0
     """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/peers/contention.py)."""
     time_factor: Slowdown = 1.0
-    """Emulated: its computations take this many times as long as on the usual machine of its tier, for which `speeds` stand."""
+    """Emulation: the node's computations take this many times as long as on its tier's usual machine, which `speeds` describes."""
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
 
     def slowdown(self, version: str) -> float | None:
-        """That of the full model of this version in `speeds`; None if it is not measured."""
+        """The slowdown of the full model in this version; None if it has not been measured."""
         if version in self.speeds:
             return self.speeds[version].slowdown
         return None
@@ -125,7 +125,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """A node as the device sees it at a decision."""
 
     backlog_s: NotNegative
-    """As it was reported, plus this device's requests that were still on their way."""
+    """The reported backlog, plus this device's requests that were still on their way to the node."""
     num_waiting: int
     num_own: int
     """Unfinished requests of this device whose decisions give the node something to compute."""
@@ -137,7 +137,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     cores: Count = 0
     """Requests that it computes at the same time; 0: as in the cost model."""
     batch_gain: Slowdown = 1.0
-    """As in NodeTelemetry."""
+    """Factor by which full batches raise the node's throughput."""
 
 
 class LinkView(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,11 +154,11 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     overdue_s: NotNegative = 0.0
     """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
     mean_jobs: NotNegative = 0.0
-    """Of a wan: recent mean number of requests that waited for it or were being sent."""
+    """For a wan: recent mean number of requests that waited for the link or were being sent."""
     answer_bytes: NotNegative = 0.0
     """Size of the recent large answers on the way down; 0 if there were none."""
     answer_s: NotNegative = 0.0
-    """Their measured sending time."""
+    """The measured sending time of the recent large answers."""
 
     def expect_answer_s(self, num_bytes: float) -> float:
         """The sending time of an answer. It is at most twice the measured one, so that a much larger answer is tried and measured."""
@@ -169,13 +169,13 @@ class RouteView(msgspec.Struct, frozen=True, kw_only=True):
     """The way through one edge, as the device sees it at a decision."""
 
     name: str
-    """That of the edge."""
+    """The name of the edge."""
     edge: NodeView
     cloud: NodeView
     uplink: LinkView
     wan: LinkView
     neighbours_load: NotNegative = 0.0
-    """As in Observation, like the next two."""
+    """Seconds of work per second and core that others offered to the edge between two heartbeats."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     num_other_devices: Count = 0
 
@@ -188,13 +188,13 @@ class Trends(msgspec.Struct, frozen=True, kw_only=True):
     gap_s: NotNegative = 0.0
     """Time between two requests."""
     recent_gap_s: NotNegative = 0.0
-    """The same for the last four or so. It is shorter than `gap_s` when a burst begins."""
+    """Time between two requests, over the last four or so. It is shorter than `gap_s` when a burst begins."""
     uplink_bytes_per_s: NotNegative = 0.0
     uplink_spread: Fraction = 0.0
     """How much the uplink's rate varies: |rate - mean| / (rate + mean)."""
     edge_backlog_s: NotNegative = 0.0
     neighbours_load: NotNegative = 0.0
-    """See `Observation.neighbours_load`."""
+    """Seconds of work per second and core that others offered to the edge."""
 
 
 class JobView(msgspec.Struct, frozen=True, kw_only=True):
@@ -252,7 +252,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     file_bytes: Count = 0
     """Size of the input if it is a picture file; 0 if it is tensors."""
     max_similarity: Fraction = 1.0
-    """As in Submit. Decisions that exceed it are not allowed."""
+    """Largest SSIM between the picture and its reconstruction from the data that leave the device. Decisions must not exceed it."""
     job: JobView | None = None
     """The training job that runs beside the requests; None if there is none."""
     version: Version = ""

@@ -62,11 +62,11 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     resumed_round: int = 0
     """Rounds that the job has completed already: before this start, or in an earlier run whose state the node has saved."""
     num_held_back: Count = 0
-    """Examples of a client with its own data that only measure accuracy."""
+    """Number of examples that a client with its own data holds back to measure accuracy."""
     classes: bytes = b""
-    """One bit for each class of the job: whether such a client trains on examples of it."""
+    """One bit for each class of the job: whether a client with its own data trains on examples of that class."""
     hardware: Annotated[str, msgspec.Meta(max_length=100)] = ""
-    """On what a client trains: `4 cores`, or the name of a GPU."""
+    """The client's training hardware: `4 cores`, or the name of a GPU."""
     left_out: list[str] = []
     """Lines about the files and folders of its own data that a client does not read."""
 
@@ -192,7 +192,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     held_back: dict[str, Tally] = {}
     """Client -> the result of the new weights on its held-back data, in a job on the clients' own data."""
     comparison: VersionOutcomes | None = None
-    """Of the first and the last weights of such a job. Only the last round has it."""
+    """Compares the first and the last weights of a job on the clients' own data. Only the last round has it."""
     left_out: dict[str, str] = {}
     """Client, or attempt at this round -> why it does not count. Those in `missing` that were just silent are not repeated here."""
 
@@ -257,7 +257,7 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """
 
     request_id: int
-    """Of the transfer, for its Ack."""
+    """The id of the transfer, which its Ack repeats."""
     job: str
     client: str
     """Name of the receiver."""
@@ -285,10 +285,10 @@ class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     job: str
     client: Name
     num_rounds: Count
-    """As in the Round."""
+    """Number of global aggregations that led to the scored weights."""
     tally: Tally | None
     outcomes: list[Outcomes] = []
-    """In place of `tally`, if the round compares: of each class. With secure aggregation, only their sum."""
+    """The outcomes of each class, in place of `tally` if the round compares versions. With secure aggregation, only their sum."""
 
     def __post_init__(self) -> None:
         if sum(map(sum, self.outcomes)) >= 1 << 32:
@@ -315,7 +315,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any."""
 
     request_id: int
-    """Of the transfer, for its Ack."""
+    """The id of the transfer, which its Ack repeats."""
     job: str
     header: UpdateHeader
     compressor: str
@@ -338,7 +338,7 @@ class Gossip(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Peer to peer: the weights of the sender, float32 [P], and half of its gossip weight. Nodes between pass the message on."""
 
     request_id: int
-    """Of the transfer, for its Ack. Each node on the path assigns its own."""
+    """The id of the transfer, which its Ack repeats. Each node on the path assigns its own."""
     job: str
     source: str
     target: str

@@ -48,7 +48,7 @@ NO_OWN_DATA: dict[str, str] = {
 
 
 def _check_model(job: FitJob) -> None:
-    """The weights of a model reach the clients through the server."""
+    """Refuse settings that do not fit the model or its frozen layers, whose weights reach the clients through the server."""
     if job.head_only and job.frozen_layers:
         raise ValueError("head_only freezes all other layers: give --head or --freeze, not both")
     if job.architecture == "split" and job.facts is not None and job.facts.has_softmax:
@@ -145,7 +145,7 @@ NO_TRANSFER: dict[str, str] = {
 
 
 MOMENTUM_COMPRESSOR = "dgc"
-"""Also in front of a `+` and the quantiser of its values."""
+"""The compressor that has its own momentum. The name may be followed by `+` and the quantiser of its values."""
 
 
 def _check_secure(job: FitJob) -> None:
@@ -169,7 +169,7 @@ def _check_secure(job: FitJob) -> None:
 MIN_HIDDEN = 3
 """With two clients, each could compute the other's update from the sum."""
 MAX_HIDDEN = 256
-"""The message with one client's shares for all others has a header of 64 kB, 0.2 kB for each."""
+"""Most clients in a round of secure aggregation. A client's shares, 0.2 kB for each other client, must fit into a header of 64 kB."""
 
 Architecture = Literal["local", "federated", "hierarchical", "centralised", "gossip", "split"]
 """`local`: every client trains alone, and sends no weights. `federated` is `hierarchical` with one edge round per cloud round."""

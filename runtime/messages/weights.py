@@ -34,7 +34,7 @@ class TensorPart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     job: str
     transfer: int
-    """The `request_id` of that message."""
+    """The `request_id` of the message that the tensors belong to."""
     number: Count
     tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=128)] = ()
     """All tensors of the message. Only part 0 has them."""

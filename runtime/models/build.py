@@ -47,12 +47,12 @@ def ensure_model(name: str, cache: Path | None = None, progress: Progress | None
 
 
 def ensure_models(names: Sequence[str], progress: Progress | None = None) -> tuple[Path, ...]:
-    """The directories of several models, as for `ensure_model`."""
+    """The directories of several models.  Those of the zoo are built first if necessary.  Raises like `ensure_model`."""
     return tuple(ensure_model(name, progress=progress) for name in names)
 
 
 def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
-    """As `ensure_model`, but it raises InvalidInput for a network of the zoo with random weights."""
+    """The directory of a model, built if necessary.  Raises like `ensure_model`, and InvalidInput for a zoo model with random weights."""
     if name in ZOO and not ZOO[name].dataset:
         raise InvalidInput(
             f"{name} comes with drlctl and has random weights, so its answers mean nothing; "

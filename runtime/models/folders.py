@@ -51,7 +51,7 @@ def check_whole(folder: Path) -> None:
 
 
 def is_whole(folder: Path) -> bool:
-    """Whether `check_whole` finds no fault, such as one that a crash has left."""
+    """Whether a model's folder is complete, with a readable manifest and all files at their sizes.  A crash can leave it incomplete."""
     try:
         check_whole(folder)
     except UnknownModel:
@@ -60,7 +60,7 @@ def is_whole(folder: Path) -> bool:
 
 
 def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
-    """Unless the folder is whole, let `write` fill an empty one, and rename that.  One process writes, and the others wait."""
+    """Unless the folder is complete, let `write` fill an empty one and rename it into place.  One process writes, and the others wait."""
     if is_whole(folder):
         return
     folder.parent.mkdir(parents=True, exist_ok=True)

@@ -25,16 +25,16 @@ log = logging.getLogger(__name__)
 
 _SUFFIX = ".model.json"
 _CACHED_SUFFIX = ".spec.json"
-"""Of specifications that an earlier drlctl left in the cache.  Their models are taken over at the first use."""
+"""Suffix of the specifications that an earlier drlctl left in the cache.  Their models are migrated when they are first used."""
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The file of a name."""
+    """The content of NAME.model.json, which links a model's name to its folder and its specification."""
 
     folder: str = ""
     """Name of the model's folder; empty if it is not built yet."""
     spec: object = None
-    """It is decoded only when needed, so that a model stays usable if a later drlctl has other specifications."""
+    """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
 
 
 def find_folder(name: str, cache: Path | None = None) -> Path | None:

@@ -36,12 +36,12 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
 
     models: HostedModels
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """By model and variant, if the node forms batches (runtime/inference/batch_cost.py)."""
+    """Share of a run's time that a batch takes only once, by model and variant, if the node batches (runtime/inference/batch_cost.py)."""
     release: HeldRelease | None = None
-    """The one with which it starts; None: only `models`."""
+    """The release with which the node starts; None: it has only `models`."""
     fallback: Fallback | None = None
     trusts: Callable[[str], bool] = lambda address: False
-    """Whether the node may use an edge that others name."""
+    """Tells whether the node may use the edge at an address that another node has named."""
     read_invitation: ReadInvitation = trust_nobody
     processor: str = ""
     host_cores: int = 1

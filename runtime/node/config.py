@@ -33,7 +33,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     store_dir: FilePath = ""
     """Folder for the files of releases; empty: a folder in the cache that all nodes of this host share."""
     store_bytes: int = 4 << 30
-    """Most bytes of those files on the disk."""
+    """Largest total size of the files of releases on the disk."""
     listen: str = "tcp://127.0.0.1:*"
     keys: FilePath = ""
     """Folder of a keyring, as `drlctl join` makes it. The node then accepts only connections with keys that are allowed there."""
@@ -53,13 +53,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Device only: file with the cost model of the fallback."""
     traces_url: str = ""
     max_traces_per_s: int = 1
-    """These two are those of a scenario's [site]."""
+    """Largest number of OpenTelemetry traces that a device sends to `traces_url` in a second. Both come from a scenario's [site]."""
     measures_power: bool = False
     """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
     max_similarity: Fraction = 1.0
     allowance: Allowance = DEFAULT_ALLOWANCE
     goals: Goals = NO_GOALS
-    """These three are the RequestLimits of a device that belongs to no site. Other devices get theirs with each release."""
+    """With `max_similarity` and `allowance`, the RequestLimits of a device without a site. Other devices get theirs with each release."""
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()
@@ -109,7 +109,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def finds_edges(self) -> bool:
-        """Whether it learns of edges while it runs."""
+        """Whether the node learns of further edges while it runs."""
         return self.discover or self.edges_in_keyring
 
 
@@ -122,9 +122,9 @@ def load_node_config(path: Path) -> NodeConfig:
 
 
 def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
-    """The nodes of a topology from the cloud down, with the settings of `device`. They name each other by names in place of addresses.
+    """Configurations of all nodes of a topology, from the cloud down, with the settings of `device`. Node names stand in for addresses.
 
-    Raises InvalidConfig if it names fewer than `num_devices` devices.
+    Raises InvalidConfig if the topology names fewer than `num_devices` devices.
     """
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:

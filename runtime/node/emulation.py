@@ -49,7 +49,7 @@ class EmulatedLinks:
         self.up: EmulatedLink | None = None
         """The link to the node above, and to all edges without a link of their own; None if it is real."""
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
-        """By the server's name, and by its address once it has told its name."""
+        """The link to each server, by the server's name, and also by its address once it has told its name."""
         if config.tier == "device":
             self.up = self._outward(topology.uplink_of(config.name, ""), known)
             servers = (*topology.names("edge"), "cloud")
@@ -126,7 +126,7 @@ class EmulatedLinks:
         return link.send_payload(send.request_id, send.num_bytes, at_s + self._overheads_s[self._above])
 
     def restart(self, start: RestartLinks) -> None:
-        """A client's messages follow the traces of its new episode."""
+        """Restart the traces of the links for a client's new episode."""
         self._episode = (start.seed, start.zero_s)
         below = self._below.get(start.below)
         for link in {self.up, *self._to_servers.values(), below.link if below is not None else None}:
@@ -134,7 +134,7 @@ class EmulatedLinks:
                 link.restart(start.seed, start.zero_s, start.client)
 
     def moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
-        """What the kernel would tell before a Tick: an event for each peer that is due for one, and to which a slow payload moves."""
+        """Emulate the kernel before a Tick: a "moving" event for each peer whose tick is due and to which a slow payload moves."""
         return [
             ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
             for peer in peers
@@ -145,5 +145,5 @@ class EmulatedLinks:
 
 
 def line_of(link: LinkConfig) -> Line:
-    """An unused direction of the link."""
+    """The initial state of one direction of a link, with its delay, jitter and loss."""
     return Line(delay_s=link.delay_s, jitter_s=link.jitter_s, loss=link.loss)

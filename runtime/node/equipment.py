@@ -22,12 +22,12 @@ from drlctl.runtime.training.common.invitations import read_invitation
 
 
 def edge_trust(config: NodeConfig) -> Callable[[str], bool]:
-    """Whether the node may use an edge that others name."""
+    """A function that tells whether the node may use the edge at an address that another node has named."""
     return partial(trusts_edge, _keyring(config))
 
 
 def _keyring(config: NodeConfig) -> Keyring | None:
-    """A device has keys towards its edges even if it listens without them."""
+    """The node's keyring; None if it uses no keys. A device can have keys for its edges even if it listens without keys."""
     has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
     if has_keys:
         return Keyring(Path(config.keys or keys_dir()))
@@ -35,7 +35,7 @@ def _keyring(config: NodeConfig) -> Keyring | None:
 
 
 def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
-    """`first`: the release with which the node starts. Raises InvalidConfig."""
+    """Assemble the equipment of a live node. `first`: the release with which the node starts. Raises InvalidConfig."""
     batching = config.topology.tier(config.tier).batching
     copied = first.models if first is not None else ()
     models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)

@@ -19,7 +19,7 @@ from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
 MOST_DEVICES = 64
-"""Most devices with requests that one host starts."""
+"""Largest number of devices with requests that one host starts."""
 
 
 class RunningNodes:
@@ -27,7 +27,7 @@ class RunningNodes:
 
     def __init__(self, entry: str = "drlctl.runtime.node") -> None:
         self.processes: dict[str, Process] = {}
-        """By name, from the cloud down."""
+        """The process of each node by name, from the cloud down."""
         self.addresses: dict[str, str] = {}
         self.upstreams: dict[str, str] = {}
         """Name -> name of the node above; empty for the cloud."""
@@ -39,7 +39,7 @@ class RunningNodes:
 
     @property
     def directory(self) -> Path:
-        """A temporary folder for their files."""
+        """A temporary folder for the nodes' files."""
         return Path(self._directory.name)
 
     @property
@@ -67,7 +67,7 @@ class RunningNodes:
         self.add(config, launch_node(config, self.directory, self._entry), above)
 
     def add(self, config: NodeConfig, process: Process, above: str) -> None:
-        """Count a process among the nodes, below the node `above`."""
+        """Register a running process as a node below the node `above`."""
         self.processes[config.name] = process
         self.addresses[config.name] = str(process.ready["address"])
         self.upstreams[config.name] = above
@@ -130,9 +130,10 @@ def launch_nodes(
 ) -> RunningNodes:
     """Start cloud, edges and devices as processes that communicate over loopback TCP.
 
-    Devices are distributed evenly over the edges. All use `cost_model` for their fallback. `preload` as in
-    NodeConfig. `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
-    `max_similarity`, `allowance` and `goals`: as in RequestLimits.
+    Devices are distributed evenly over the edges. All use `cost_model` for their fallback.
+    `preload`: whether nodes load and measure their models before they serve.
+    `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
+    `max_similarity`, `allowance` and `goals`: the devices' RequestLimits, which are the privacy limit, the allowed loss and the goals.
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
     Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.

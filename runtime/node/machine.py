@@ -40,11 +40,11 @@ from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.participant import Participant
 
 LINGER_S = 10.0
-"""A version that no release names any more stays until no request has needed it for this time. So a late device is served too."""
+"""Time for which a model version that no release names is kept after its last use, so that a late device is still served."""
 
 
 class NodeMachine:
-    """The parts of a node."""
+    """The parts that every node has. It passes each event to the part that handles it."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class NodeMachine:
         release: HeldRelease | None = None,
         read_invitation: ReadInvitation = trust_nobody,
     ) -> None:
-        """`release`: the one with which it starts; None: only `models`."""
+        """`release`: the release with which the node starts; None: it has only `models`."""
         self.identity = identity
         self.models = models
         self.peers = peers
@@ -82,7 +82,7 @@ class NodeMachine:
         self._other_versions = OtherVersions(identity.name)
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process an event that is not for the owner itself, and return what follows from it."""
+        """Process an event that the owning device or server does not handle itself, and return its effects."""
         match event:
             case Received(source="down"):
                 return [*self._from_below(event)]
@@ -147,7 +147,7 @@ class NodeMachine:
 
     @property
     def limits(self) -> RequestLimits:
-        """Those of the release in use."""
+        """The request limits of the release in use."""
         return self.releases.present.limits
 
     def _host(self, copied: events.ModelCopied, at_s: float) -> HostedModel:
@@ -164,7 +164,7 @@ class NodeMachine:
         return hosted
 
     def _drop_unused(self, at_s: float) -> list[Instruction]:
-        """A release that is being loaded may count on any version."""
+        """Drop model versions that were unused for LINGER_S. None is dropped while a release loads, because that may need any version."""
         if not self.models.other_versions:
             return []
         released = (hosted for release in self.releases.held for hosted in release.models.values())
@@ -330,7 +330,7 @@ class NodeMachine:
         )
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status. `request_id`: that of the question."""
+        """The node's status. `request_id`: the id of the status query."""
         return StatusReport(
             request_id=request_id,
             name=self.identity.name,

@@ -1,4 +1,4 @@
-"""The way of a task through one node, in the order of the methods below. It is the same on device, edge and cloud.
+"""The pipeline through which a task passes on a node, in the order of the methods below. It is the same on device, edge and cloud.
 
     accept --> [inspect --> cache] --> queue --> compute --+--> Finished       if the exit is in this node's stages
                                                            +--> node above --> Finished, or Lost
@@ -45,13 +45,13 @@ class Pipeline:
     """By local id: peer, the peer's client and request id, combined into one number (runtime/messages/common.py)."""
     _deadlines: list[tuple[float, int]] = field(default_factory=list)
     usage: TenantUsage = field(init=False)
-    """The totals of `tasks`."""
+    """Each tenant's number of requests and bytes of input in `tasks`."""
 
     def __post_init__(self) -> None:
         self.usage = TenantUsage(self.identity.tenancy, self.identity.max_input_bytes)
 
     def no_room(self, tenant: str, payload: Payload) -> str | None:
-        """The reason if the tenant has no memory for a further input; else None. A single one always fits."""
+        """The reason for a refusal if the tenant has no memory for another input; else None. A tenant's only input always fits."""
         used = self.usage.of(tenant)
         if not used.num_bytes or used.num_bytes + num_bytes(payload.frames) <= used.max_bytes:
             return None
@@ -81,7 +81,7 @@ class Pipeline:
         self.usage.of(task.tenant).remove(task.input_bytes)
 
     def inspected(self, event: Inspected) -> Task | None:
-        """The task whose input was inspected, with its fingerprint; None if it has ended."""
+        """Store the result of an inspection, such as the fingerprint, in its task, and return the task; None if it has ended."""
         task = self.tasks.get(event.request_id)
         if task is None or task.state != "inspecting" or task.payload is not event.payload:
             self.counters["late_inspections"] += 1
@@ -145,7 +145,7 @@ class Pipeline:
             task.rows = len(rows)
 
     def on_computed(self, event: Computed, at_s: float) -> list[Effect]:
-        """A worker has computed a task's stages. Another one may still compute for an earlier request with the same id."""
+        """Handle a worker's result for a task's stages. A late result for an earlier request with the same id is ignored."""
         self.counters["overruns"] += event.overran
         task = self.tasks.get(event.request_id)
         if task is None or task.decision is None or task.state != "computing" or task.worker != event.worker:
@@ -187,7 +187,7 @@ class Pipeline:
         return refusal_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
-        """A peer has answered."""
+        """Finish the task for which a peer has sent a result."""
         peer.connection.on_result(result, event.num_bytes, event.at_s)
         task = peer.answered(result)
         if task is None:
@@ -203,7 +203,7 @@ class Pipeline:
         return [Finished(task, event.payload, result.exit)]
 
     def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
-        """A peer has given up."""
+        """Handle a peer's failure. The task is usually Lost, so that the owner may try another way, but fails if its input was bad."""
         task = peer.answered(failure)
         if task is None or task.decision is None:
             return []
@@ -260,7 +260,7 @@ class Pipeline:
 
 
 def _without_edge(spans: tuple[Span, ...]) -> tuple[Span, ...]:
-    """The cloud's span behind that of an edge that takes no time."""
+    """Put the span of an edge that takes no time before the cloud's span, for a result that came straight from the cloud."""
     if spans:
         return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0])
     return ()

@@ -63,11 +63,11 @@ ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
 LONGEST_WAIT_S = 1.0
 SPEEDS_PERIOD_S = 0.2
-"""Shortest time between two looks at the node's speeds. A device looks only when a Tick is due anyway, so that no request waits for it."""
+"""Shortest time between two readings of the node's speeds. A device reads them only when a Tick is due, so that no request waits."""
 SAVE_PERIOD_S, SAVES_PER_PERIOD = 60.0, 200
-"""A device saves its ledger at least so often: in seconds, and in the period of its goals. A crash loses what came later."""
+"""Longest time between two saves of a device's ledger, and least number of saves per period of its goals. A crash loses later changes."""
 SETTLING_S = 5.0
-"""A server that starts again serves at once, because devices wait for it. It measures its speed after this time."""
+"""Time after which a restarted server measures its speed. It serves at once, because devices wait for it."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
@@ -221,7 +221,7 @@ class NodeLoop:
             self._handle(event)
 
     def _count_workers(self) -> int:
-        """The number that the site has set, or else the most that any model can use: on its backend, or on this host's cores."""
+        """The number of workers: as set by the site, else the most that any model can use on its backend or on this host's cores."""
         cores = self.machine.node.identity.cores
         useful = [(engine.concurrency or Concurrency(cores)).num_workers for engine in self._in_use.values()]
         return self._config.topology.machine(self._config.tier, self._config.name).cores or max(useful, default=cores)
@@ -430,8 +430,9 @@ def run_node(
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process.
 
-    `on_status`, `on_outcome` and `policies` as in NodeLoop. `http`: address of its status pages, which the ready line tells.
-    `on_ready` gets its address, a view of the names of its models, and its link for other threads, before that line.
+    `on_status` gets the status once a second, and `on_outcome` each outcome. `policies`: None if the node runs no learned policy.
+    `http`: address of the node's status pages, which is printed in the ready line.
+    `on_ready` gets the node's address, a view of the names of its models, and its link for other threads, before that line.
     """
     require_posix()
     if config.training.networks:

@@ -36,9 +36,9 @@ class Provision:
         self.store = ArtifactStore(Path(config.store_dir or cache_dir() / "fetched"), config.store_bytes)
         engines = [self._load(Path(folder)) for folder in config.model_dirs]
         self.engines = {engine.manifest.model: engine for engine in engines}
-        """By `HostedModel.key`. The thread that loads releases adds to it."""
+        """The engines by `HostedModel.key`. The thread that loads releases adds to them."""
         self.models = [engine.manifest for engine in engines]
-        """The manifests of the folders."""
+        """The manifests of the models in the configuration's folders."""
 
     def prepare(self, session: Session | None, manifest: Manifest) -> tuple[ModelCopied, Engine]:
         """Fetch a version of a model and load it, unless the node has it. The caller adds its engine under `ModelCopied.key`.
@@ -77,7 +77,7 @@ class StoppableSession(Session):
         self._stopping = stopping
 
     def send(self, message: Message, *tensors: np.ndarray, timeout_s: float = CONNECT_S) -> None:
-        """As `Session.send`."""
+        """Send a message. Raises PeerLost once `stopping` is set."""
         if self._stopping.is_set():
             raise PeerLost("the download was stopped")
         super().send(message, *tensors, timeout_s=timeout_s)

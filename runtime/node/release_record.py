@@ -1,7 +1,7 @@
 """A node's record on its disk: the release with which it starts, and the releases that have killed it.
 
-A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release,
-and takes that back when it has lived with the release for a while, or stops in order.
+A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release. It removes that
+count when it has run with the release for a while (the probation), or when it shuts down cleanly.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from drlctl.runtime.messages.releases import KILLS
 log = logging.getLogger(__name__)
 
 MAX_DEATHS = 2
-"""One may be a power cut."""
+"""Number of deaths after which a release is refused. A single death may be a power cut."""
 PROBATION_S = 60.0
 
 
@@ -28,7 +28,7 @@ class _Content(msgspec.Struct):
     used: list[ReleaseRef] = []
     """The last release, and the one before it."""
     deaths: dict[str, int] = {}
-    """By the hash of each release that has not passed its probation."""
+    """Number of deaths, by the hash of each release that has not passed its probation."""
 
 
 class ReleaseRecord:
@@ -56,7 +56,7 @@ class ReleaseRecord:
             raise InvalidRelease(KILLS.format(ref.number))
 
     def begin_probation(self, ref: ReleaseRef) -> None:
-        """The node is about to load or use a release. Its first one has no probation, because it could not serve without that."""
+        """Count a death before the node loads or uses a release. The first release is exempt, as the node cannot serve without it."""
         deaths = self._content.deaths
         if ref.sha256 == self._watched:
             self._passes_at_s = math.inf
@@ -67,7 +67,7 @@ class ReleaseRecord:
             self._save()
 
     def end_loading(self, at_s: float) -> None:
-        """The release is loaded, or has failed with an error. The time of its probation begins now."""
+        """Start the clock of the probation, because the release is loaded or has failed with an error."""
         self._passes_at_s = min(self._passes_at_s, at_s + PROBATION_S)
 
     def is_due(self, at_s: float) -> bool:
@@ -88,12 +88,12 @@ class ReleaseRecord:
         self._passes_at_s = math.inf
 
     def keep(self, ref: ReleaseRef) -> None:
-        """The node uses this release."""
+        """Record that the node uses this release, so that it starts with it next time."""
         self._content.used = list(dict.fromkeys([ref, self.last or ref, *self._content.used]))[:2]
         self._save()
 
     def stop(self) -> None:
-        """The node ends in order. A probation goes on at its next start, which may have new settings."""
+        """Take back the counted death at a clean shutdown. The probation continues at the next start, which may have new settings."""
         if self._watched:
             self._content.deaths[self._watched] -= 1
             self._save()

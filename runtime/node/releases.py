@@ -20,9 +20,9 @@ from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
-"""A release that could not be loaded is tried again after a pause that doubles between these. The disk may have room by then."""
+"""First and longest pause before a release that failed to load is tried again. The pause doubles. The disk may have room by then."""
 HANDOVER_S = 2.0
-"""A release that was in use stays for this time. So busy clients hear of the next version before theirs is refused."""
+"""Time for which a replaced release stays available, so that busy clients hear of the next version before theirs is refused."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -30,10 +30,10 @@ class HeldRelease:
     """A release that is ready for requests."""
 
     ref: ReleaseRef | None
-    """None for the node's own models and policy."""
+    """The reference to the release; None for the node's own models and policy."""
     models: Mapping[str, HostedModel]
     policies: Mapping[str, DevicePolicy] = field(default_factory=dict)
-    """By model; empty on edges and clouds."""
+    """The policy of each model; empty on edges and clouds."""
     moved_to: str | None = None
     """The address to which this edge sends its devices."""
     limits: RequestLimits = DEFAULT_LIMITS
@@ -59,7 +59,7 @@ class Releases:
         self.is_connected = False
         """Whether the controller has answered on the present connection."""
         self.loading: ReleaseRef | None = None
-        """There is one such job at a time, whatever the controller sends."""
+        """The release that is being loaded. Only one is loaded at a time, whatever the controller sends."""
         self._use = use
         self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
         self._is_cancelled = False
@@ -92,7 +92,7 @@ class Releases:
     # ------------------------------------------------------------ events
 
     def on_rollout(self, rollout: Rollout, at_s: float) -> list[Instruction]:
-        """The controller has named its releases. It does so after each report."""
+        """Follow the releases that the controller names in a rollout. It sends one after each report."""
         was_connected = self.is_connected
         self.is_connected = True
         if was_connected and rollout == self.rollout:
@@ -110,7 +110,7 @@ class Releases:
         return [CancelLoad(), *self.advance(at_s)]
 
     def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
-        """A release is ready with these models, or it has failed."""
+        """Handle the end of a load: the release is ready with `models`, or it has failed and is tried again later."""
         was_cancelled = self._is_cancelled
         self.loading = None
         self._is_cancelled = False

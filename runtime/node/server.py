@@ -38,9 +38,9 @@ from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class ServerMachine:
-    """An edge or a cloud. `trusts` as in Service.
+    """The state machine of an edge or a cloud. `trusts` tells whether it may use the edge at an address that another node has named.
 
-    `controller`: the address of the one whose releases it follows; empty for none.
+    `controller`: the address of the controller whose releases it follows; empty for none.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class ServerMachine:
         return self.node.next_tick_at_s
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status. `request_id`: that of the question."""
+        """The node's status. `request_id`: the id of the status query."""
         return msgspec.structs.replace(self.node.status(request_id, at_s), moved_to=self._service.moved_to)
 
     # ------------------------------------------------------------ accepting

@@ -30,7 +30,7 @@ from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
 from drlctl.runtime.transport.codecs.payload import pack
 
 MAX_NAMED = 20
-"""Most devices that DevicesReport names."""
+"""Largest number of devices that a DevicesReport names."""
 
 
 class Service:
@@ -42,12 +42,12 @@ class Service:
         self._devices: dict[bytes, tuple[str, float]] = {}
         """Peer -> name of a device that uses this edge, and until when that holds without another question; the oldest first."""
         self._copy: TakenOver | None = None
-        """How far the latest TakeOver is."""
+        """Progress of the latest TakeOver."""
         self.moved_to = node.releases.present.moved_to
-        """As in Offer."""
+        """The address to which this edge sends its devices, if its service has moved."""
 
     def follow_release(self, at_s: float) -> list[Instruction]:
-        """Begin or end the move of the release in use."""
+        """Begin or end a move of the service, as the release in use says, and tell the devices."""
         target = self._node.releases.present.moved_to
         if target == self.moved_to:
             return []
@@ -83,7 +83,7 @@ class Service:
         return {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
 
     def release(self, peer: bytes, at_s: float) -> None:
-        """The device does not use this edge. Silent devices are forgotten too."""
+        """Forget a device that no longer uses this edge, and the devices that have fallen silent."""
         self._devices.pop(peer, None)
         while self._devices and at_s >= next(iter(self._devices.values()))[1]:
             del self._devices[next(iter(self._devices))]
@@ -119,7 +119,7 @@ class Service:
         return [note, CopyCache(source=query.source, after=query.after), Send(target="down", peer=peer, message=self._copy)]
 
     def on_copied(self, event: Copied) -> list[Instruction]:
-        """A part of the other edge's cache has arrived."""
+        """Store a part of the other edge's cache that has arrived, or note the end of the copy."""
         assert self._copy is not None, "only a TakeOver starts a copy"
         match event:
             case AnswersCopied():

@@ -42,11 +42,11 @@ class NodeSockets:
         self._permissions = permissions
         self._dealers: dict[tuple[Source, bytes], Dealer] = {}
         self._by_endpoint: dict[Endpoint, _Outgoing] = {}
-        """The same by dealer, and by its monitor."""
+        """The outgoing connections by their endpoints: each dealer socket, and its monitor."""
         self._addresses: set[str] = set()
 
     def count_traffic(self) -> int:
-        """As in Tick."""
+        """Total bytes of traffic so far with the addresses to which the node has connected."""
         return round(sum(traffic_bytes[address] for address in self._addresses))
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
@@ -58,7 +58,7 @@ class NodeSockets:
             self.poller.add(endpoint)
 
     def redirect(self, source: Source, address: bytes, instead: str) -> list[ConnectionChanged]:
-        """Lead a connection to another address from now on, or with "" nowhere. Returns the end of the old one."""
+        """Move a connection to the address `instead`, or close it if that is "". Returns the event that the old connection has closed."""
         dealer = self._dealers.get((source, address))
         if instead == (dealer.address if dealer is not None else ""):
             return []
@@ -96,7 +96,7 @@ class NodeSockets:
         self.router.close()
 
     def send(self, send: Send) -> bool:
-        """Whether a socket has accepted the message."""
+        """Send a message. Returns whether a socket has accepted it."""
         try:
             frames = send.frames
         except (OverflowError, TypeError, ValueError) as exc:  # a programming error must not end the node

@@ -19,7 +19,7 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import num_bytes, seal
 
 TIMED_EXAMPLES = 40
-"""Number of examples for measurements of bytes and times, if their tensors need at most TIMED_BYTES."""
+"""Most examples on which bytes and times are measured.  Fewer are used if their tensors would exceed TIMED_BYTES."""
 TIMED_BYTES = 256 << 20
 REPEATS = 3
 
@@ -34,9 +34,11 @@ def profile_codecs(
     codecs: Sequence[str],
     losses: Mapping[str, float],
 ) -> dict[str, CodecProfile]:
-    """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.  `examples`: by split.
+    """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.
 
-    `losses`: codec -> share of the right answers that it makes wrong.  Other lossy codecs run on every example, from every cut.
+    `examples`: split -> its examples.
+    `losses`: codec -> share of the right answers that it makes wrong.
+    Lossy codecs that are not in `losses` are tested on every example, at every cut.
     """
     files = examples[SPLITS[0]].file_bytes() is not None
     every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)  # the cuts of a task are all alike

@@ -39,7 +39,7 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for lossless codecs."""
 
     def slowed(self, factors: Factors) -> CodecProfile:
-        """The same with the times on each tier multiplied by its factor."""
+        """A copy with the times on each tier multiplied by the tier's factor."""
         return msgspec.structs.replace(self, encode_s=slowed_times(self.encode_s, factors), decode_s=slowed_times(self.decode_s, factors))
 
 
@@ -59,7 +59,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Measurements of one variant."""
 
     stage_s: dict[str, tuple[float, ...]]
-    """tier -> seconds of each stage there, emulated slowdown included. Empty for a tier that a table lacks or has `runs` of."""
+    """tier -> seconds of each stage there, emulated slowdown included. Empty for a tier that is in `runs` or missing from the table."""
     head_s: dict[str, tuple[float, ...]]
     """tier -> seconds of the head of each exit there."""
     providers: dict[str, tuple[str, ...]] = {}
@@ -84,7 +84,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     Empty unless measured with `drlctl profile --privacy`. Source: runtime/models/privacy/reconstruction.py.
     """
     reconstruction_ssim: tuple[float, ...] = ()
-    """Structural similarity of that reconstruction: 1 for the input itself. Empty like `reconstruction_nmse`."""
+    """Structural similarity between the input and the attacker's reconstruction: 1 for the input itself. Empty unless measured."""
     batch_fixed_fraction: float | None = None
     """Share of a run's time that a batch takes only once (runtime/inference/batching.py, `affine_batch_s`); None: not measured."""
     exit_taken: dict[str, str] = {}
@@ -95,7 +95,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """tier -> stages ("2-5") -> their cost together, from a table. Such a tier runs only stages that were measured together."""
 
     def slowed(self, factors: Factors) -> VariantProfile:
-        """The same with the times on each tier multiplied by its factor."""
+        """A copy with the times on each tier multiplied by the tier's factor."""
         runs = {
             tier: {key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
             for tier, measured in self.runs.items()
@@ -129,7 +129,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_energy(self) -> bool:
-        """Whether a table has the energy."""
+        """Whether the profile has measured energies, which come from a table."""
         return bool(self.stage_joules) or any(run.joules for runs in self.runs.values() for run in runs.values())
 
     def joules(self, cuts: tuple[int, int], end: int) -> float:
@@ -163,7 +163,7 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
         return float(np.mean(self.num_bytes[split]))
 
     def slowed(self, factors: Factors) -> FileProfile:
-        """The same with the times on each tier multiplied by its factor."""
+        """A copy with the times on each tier multiplied by the tier's factor."""
         return msgspec.structs.replace(self, decode_s=slowed_times(self.decode_s, factors))
 
 
@@ -192,7 +192,7 @@ class Cores(msgspec.Struct, frozen=True):
     number: int = 1
     """Requests that it computes at the same time."""
     speedup: float = 1.0
-    """Gain of a request that is alone, and has several threads. Times are those of such requests. Others take this many times as long."""
+    """Speed-up of a request that runs alone on several threads. Profiled times include it; other requests take this many times as long."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.speedup <= self.number <= 1024:
@@ -212,7 +212,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     emulated: bool
     """Whether the tier was slowed down."""
     node: str = ""
-    """Name of the node. This and the next two are empty if they are unknown."""
+    """Name of the node. `node`, `host` and `processor` are empty if they are unknown."""
     host: str = ""
     processor: str = ""
     cores: Cores = Cores()
@@ -244,7 +244,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     classes: tuple[str, ...]
     exit_ends: tuple[int, ...]
     models: tuple[str, ...] = ()
-    """As in the manifest. The device's times of the models that it does not run are estimates."""
+    """For a task, the model of each exit; empty for one network. Device times are estimates for the models that devices do not run."""
     variants: dict[str, VariantProfile]
     result_bytes: int
     """Size of a Result message."""
@@ -276,22 +276,22 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     host_full_model_s: float = 0.0
     """Seconds of the full fp32 model on the profiling host, without emulation; 0: unknown."""
     real_links: tuple[str, ...] = ()
-    """Those of uplink and wan that were not emulated."""
+    """Names of the links ("uplink", "wan") that were not emulated."""
     of_running_nodes: bool = False
-    """Whether the nodes are a site's, and were not started for the measurement."""
+    """Whether the measurement used a site's running nodes, rather than nodes started for it."""
     table: str = ""
     """The table that the measurements come from (runtime/profiling/tables). Such a model has no network that could run. Empty: measured."""
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
     speeds: tuple[Speed, Speed, Speed] | None = None
-    """Of device, edge and cloud, if the times are the manifest's at these speeds (runtime/profiling/reference.py); None: fixed times."""
+    """Speeds of device, edge and cloud, by which the manifest's times were scaled (runtime/profiling/reference.py); None: fixed times."""
     has_cloud: bool = True
     """False for a system of device and edge.  Its simulated device never reaches a cloud."""
     evidence: dict[str, Evidence] | None = None
     """As in the manifest."""
 
     def slowed(self, factors: Factors) -> Profile:
-        """The same with every computation on a tier, and its machine, slower by the tier's factor."""
+        """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""
         replace = msgspec.structs.replace
         device = factors.get("device", 1.0)
         edge = factors.get("edge", 1.0)
@@ -307,7 +307,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def cores(self, topology: Topology, tier: Tier, node: str = "") -> Cores:
-        """The cores of a tier's usual machine, or of one node: those that the topology gives it, or else those that were measured."""
+        """The cores of a tier's default machine, or of one node. The topology's values take precedence over the measured ones."""
         config = topology.machine(tier, node)
         measured = self.machines[tier].cores if tier in self.machines else Cores()
         number = config.cores_on(measured.number)
@@ -331,7 +331,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     def find_parts_factor(self, tier: Tier, variant: str, num_stages: int, has_early_exits: bool) -> float:
-        """As in Speed, for a segment of so many stages."""
+        """The tier's `Speed.find_parts_factor` for a segment of `num_stages` stages; 1 if the profile has fixed times."""
         if self.speeds is None:
             return 1.0
         return self.speeds[TIERS.index(tier)].find_parts_factor(variant, num_stages == self.num_stages and not has_early_exits)
@@ -372,7 +372,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts, exit in places)
 
     def is_input(self, cut: int) -> bool:
-        """As in the manifest."""
+        """Whether the tensors at this cut are the raw input."""
         return cut == 0 or cut < len(self.models)
 
     def leakage_of(self, outcome: Outcome) -> float:
@@ -397,13 +397,13 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_bits(text: str) -> np.ndarray:
-    """Invert `write_bits` for one row: bool [N]."""
+    """A string of 0 and 1, as `write_bits` makes it, as an array: bool [N]."""
     bits: np.ndarray = np.frombuffer(text.encode(), dtype=np.uint8) == ord("1")
     return bits
 
 
 def write_bits(correct: np.ndarray) -> tuple[str, ...]:
-    """Correct [rows, N] as one string per row, with a character per example."""
+    """A boolean array [rows, N] as one string per row, with a character per example: 1 right, 0 wrong."""
     return tuple("".join("1" if right else "0" for right in row) for row in correct)
 
 

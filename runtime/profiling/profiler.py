@@ -29,7 +29,7 @@ LARGEST_BATCH = 8
 
 
 def complete_reference(reference: Profile, model_dir: Path, frame_filter: FilterConfig | None = None) -> Profile:
-    """The reference profile of the model in a folder with these measurements, which run on this host.  Raises UnknownModel."""
+    """Add leakage, batch costs and look-up times, measured on this host, to a model's reference profile.  Raises UnknownModel."""
     engine = Engine(model_dir)
     variants = {
         name: replace(

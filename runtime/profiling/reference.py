@@ -35,19 +35,19 @@ from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 USUAL_FILE_BYTES = 50_000
-"""Stands for the size of picture files if the examples are none.  A prediction uses the size of each request's own file."""
+"""Assumed size of a picture file if there are no example files.  A prediction uses the size of each request's own file."""
 USUAL_LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 """10 Mbit/s.  Predictions do not use it: they take the measured rates and delays from each observation."""
 USUAL_OVERHEADS = Overheads(base_s=2.6e-3, uplink_s=1.5e-3, wan_s=1.7e-3)
 """As measured for the profile of digits-cnn that comes with drlctl."""
 NUM_UNKNOWN_ANSWERS = 100
-"""Inputs that stand for the examples of a model without them."""
+"""Number of placeholder examples for a model that has no real ones."""
 
 
 def manifest_profile(manifest: Manifest) -> Profile:
     """The reference profile from the manifest alone, without codecs.
 
-    Of a model without measured accuracies, it has only the full variant, whose last exit counts as right and all others as wrong.
+    A model without measured accuracies gets only the full variant.  Its last exit counts as always right, and the others as always wrong.
     """
     names = [name for name, info in manifest.variants.items() if info.accuracy] or [manifest.full_variant]
     pictures = manifest.pictures
@@ -103,7 +103,7 @@ def _variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
 def reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
     """The reference profile of a built model, with those of the codecs that apply to it.  A model without data gets none.
 
-    It takes seconds, because a lossy codec loses the share of answers that the manifest's evidence gives.
+    This takes only seconds, because each lossy codec's loss of right answers is estimated, and not tested on every example.
     `is_for_experiments`: nodes on this host will get the model's own examples.  Then every example passes every codec at every cut, so
     that the simulators know which answers are right.  That can take minutes.
     Raises UnknownModel if the folder is damaged, and for experiments with a model without data.

@@ -6,7 +6,7 @@
 Each node applies the rule to its own queue and to its own link, whose state it knows. It assumes that the request waits nowhere else. So a
 request that waits nowhere is refused only if it cannot be on time at all.
 
-Without a reserve, an overloaded node answers every request just before its deadline by expectation, and many too late in fact.
+Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many answers would be late.
 The simulators use the same rule.
 """
 
@@ -26,7 +26,7 @@ CURRENT_S = 1.0
 SMOOTHING = 0.2
 """Weight of the latest computation in the pace."""
 STALL_S = 0.05
-"""Hosts pause for this long without being slow."""
+"""A delay up to this long counts as a stall of the host, and not as a sign that the host is slow."""
 ROUNDING_S = 1e-9
 """Differences up to this are rounding errors."""
 
@@ -67,7 +67,7 @@ class Pace:
         """The pace without a recent computation."""
 
     def assume(self, pace: float) -> None:
-        """The node has measured this pace over a longer time."""
+        """Set the usual and the current pace to a value that the node has measured over a longer time."""
         self.usual = self._value = pace
         self._fastest = min(self._fastest, pace)
 
@@ -88,17 +88,17 @@ class Pace:
 
     @property
     def last(self) -> float:
-        """The pace, however old its measurement is."""
+        """The smoothed pace, however old its measurement is."""
         return self._value
 
     def expected(self, at_s: float) -> float:
-        """The pace; the usual one without a recent measurement."""
+        """The smoothed pace if it was measured recently; otherwise the usual pace."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return self._value
         return self.usual
 
     def follow_overrun(self, running_s: float, expected_s: float) -> float:
-        """The pace that a computation shows before its end, because it takes far longer than expected; else 0.
+        """The pace of a running computation that already takes far longer than expected; 0 for any other computation.
 
         Such a computation is assumed to need half as long again.
         """
@@ -108,7 +108,7 @@ class Pace:
         return 0.0
 
     def least(self, at_s: float) -> float:
-        """The least pace to expect, for which a request may be refused; 0 if it is unknown."""
+        """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)
         return float(self._is_fixed)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 MAX_CLIENTS = 1024
 """Most clients. Each connection is a new client; the one that has been silent for longest is removed first."""
 NUM_NUMBERS = 4 * MAX_CLIENTS
-"""Numbers are assigned in turn, so that all requests of a removed client have ended before its number is used again."""
+"""Size of the range of client numbers. They are assigned in turn, so a removed client's requests end before its number is reused."""
 PRESENT_S = 10.0
 """A client counts as present for this long after each request."""
 
@@ -51,7 +51,7 @@ class Clients:
         return client
 
     def asking(self, peer: bytes, peer_number: int, at_s: float) -> KnownClient:
-        """The same for a client that has just sent a request."""
+        """Find or add the client that has just sent a request, and record the request's time."""
         client = self.find(peer, peer_number)
         client.asked_at_s = at_s
         return client

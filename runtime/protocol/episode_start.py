@@ -18,7 +18,7 @@ from drlctl.runtime.protocol.peers.table import Peers
 class _Start:
     client: KnownClient
     message: StartEpisode
-    """As it is passed on."""
+    """The start message as it is forwarded, with this node's number of the client."""
     awaited: set[bytes]
     """Nodes that have not started the episode yet."""
 
@@ -66,13 +66,13 @@ class EpisodeStarts:
         return connections
 
     def started(self, node: bytes, message: EpisodeStarted) -> None:
-        """The node and all nodes above it have started the episode."""
+        """Record that a node and all nodes above it have started the episode."""
         start = self._starts.get(message.client)
         if start is not None and start.message.seed == message.seed:
             start.awaited.discard(node)
 
     def change_edge(self, former: bytes, at_s: float) -> list[Instruction]:
-        """A device has another node above, or its first. That one starts the episodes in place of the former."""
+        """Send the pending episode starts to the device's new edge, and wait for it in place of the former edge."""
         up = self._peers.up
         assert up is not None, "a device with edges has a connection"
         out: list[Instruction] = []

@@ -72,7 +72,7 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     bad_input: bool = False
     """Whether the input caused the error."""
     overran: bool = False
-    """Whether the host took longer than the emulated tier would have. Of a batch, only the first row says so."""
+    """Whether the host took longer than the emulated tier would have. In a batch, it is set only on the first row."""
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
     worker: int = 0
@@ -130,13 +130,13 @@ class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection to a peer or a controller was opened or closed, or moves a message that has not arrived completely."""
+    """A connection to a peer or a controller was opened or closed, or is making progress with an incomplete message."""
 
     source: Source
     change: Literal["opened", "closed", "moving"]
     at_s: float
     peer: bytes = b""
-    """Its address."""
+    """Address of the peer or controller."""
 
 
 class Announced(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,10 +150,10 @@ class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
     """A model of a release, which the node has fetched and loaded."""
 
     key: str
-    """As in HostedModel."""
+    """Name of the model in jobs and engines (`HostedModel.key`)."""
     manifest: Manifest
     fixed_fractions: dict[str, float] = {}
-    """By variant, as in Identity."""
+    """Variant -> share of a run's time that a batch takes only once."""
 
 
 class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,7 +166,7 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     policies: dict[str, DevicePolicy] = {}
     """By model; empty on edges and clouds."""
     moved_to: str | None = None
-    """As in Offer."""
+    """Address of the edge that devices should use instead of this one; None if its service has not moved."""
     limits: RequestLimits = DEFAULT_LIMITS
     needs_restart: bool = False
     """Whether the release gives the node another configuration."""
@@ -174,7 +174,7 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyCache has fetched a page of the cache. `last` as in CachePage."""
+    """A CopyCache has fetched a page of the cache. `last` is the number of the page's last answer."""
 
     answers: tuple[StoredAnswer, ...]
     last: int
@@ -204,13 +204,13 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     """Peak resident set size; 0: not read again."""
     providers: dict[str, tuple[str, ...]] | None = None
-    """As in StatusReport; None: not read again."""
+    """`model/variant` -> the execution providers of ONNX Runtime that compute it; None: not read again."""
     speeds: dict[str, Speed] | None = None
-    """As in NodeTelemetry; None: not read again."""
+    """Version of a model -> the node's measured speed; None: not read again."""
     traffic_bytes: int = 0
-    """All that the process has exchanged with the nodes above and the controller; 0: not read again."""
+    """Total bytes that the process has exchanged with the nodes above and the controller; 0: not read again."""
     condition: Condition | None = None
-    """What the process knows of it; None: not read again."""
+    """The node's health, as far as the process knows it; None: not read again."""
     num_workers: int = 0
     """Requests to compute at the same time; 0: as before."""
 
@@ -279,7 +279,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     is_alone: bool = True
     """False if other jobs need the node's other cores. It then has one thread."""
     wants_objects: WantsObjects = False
-    """As in Submit."""
+    """Whether to return a detector's objects in place of its output tensors."""
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""
 
@@ -304,7 +304,7 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True):
     thumbnail_side: int = 0
     """Side length of the thumbnail in cells; 0 for no thumbnail."""
     slowdown: float = 1.0
-    """As in Run."""
+    """Factor on the time of the inspection; more than 1 on emulated tiers."""
 
 
 class RunBatch(msgspec.Struct, frozen=True, kw_only=True):
@@ -322,7 +322,7 @@ class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CancelLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """Let the last LoadRelease end soon."""
+    """Ask the last LoadRelease to stop early."""
 
 
 class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
@@ -334,7 +334,7 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DropModel(msgspec.Struct, frozen=True, kw_only=True):
-    """Free the memory of a version of a model. `key` as in HostedModel."""
+    """Free the memory of the model version with this `HostedModel.key`."""
 
     key: str
 
@@ -346,7 +346,7 @@ class Connect(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopyCache(msgspec.Struct, frozen=True, kw_only=True):
-    """Copy cached answers from the edge at `source`. `after` as in CacheQuery."""
+    """Copy cached answers from the edge at `source`, starting after the answer with the number `after`."""
 
     source: str
     after: int
@@ -372,9 +372,9 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     """Write a line to the log: a change that the node's operator should know."""
 
     text: str
-    """What happened, always with the same words."""
+    """The event, as a fixed text without variable parts."""
     details: Mapping[str, str | float] = {}
-    """Which peer, why, how many: fields of the line."""
+    """The variable fields of the log line, such as the peer, the reason or a count."""
     level: Literal["info", "warning", "error"] = "info"
 
 

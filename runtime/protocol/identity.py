@@ -30,9 +30,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     slowdown: float
     """1 on real hosts; more on emulated tiers."""
     time_factor: float = 1.0
-    """The part of `slowdown` by which it differs from the usual machine of its tier."""
+    """The factor in `slowdown` by which this node differs from the default machine of its tier."""
     has_emulated_link: bool = False
-    """For its status only."""
+    """Whether the node has an emulated link. Used only for its status."""
     has_fixed_times: bool = False
     """Whether computations take the expected time, because the tier is emulated or simulated."""
     cores: int = 1
@@ -46,7 +46,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     slowdowns_above: tuple[float, ...] = ()
     """Slowdowns of the usual machines of the tiers above, nearest first."""
     instance: str = ""
-    """Random digits that tell this process from all others; empty: its name does."""
+    """Random digits that distinguish this process from all others; if empty, `name` is used."""
 
 
 def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
@@ -86,7 +86,7 @@ class HostedModels:
         if not names or len(set(names)) != len(names):
             raise InvalidConfig(f"a node needs at least one model, and different names for all; got {', '.join(names) or 'none'}")
         self.held = {(hosted.manifest.model, hosted.version): hosted for hosted in models}
-        """All of them, by name and version."""
+        """All versions that the node holds, by model name and version."""
         self.in_use: dict[str, HostedModel] = {}
         self.versions: dict[str, str] = {}
         """Model -> its version in use. It is changed in place."""
@@ -107,7 +107,7 @@ class HostedModels:
         self._list_others()
 
     def use(self, models: Collection[HostedModel]) -> None:
-        """Serve these versions to all who name none."""
+        """Serve these versions to requests that name no version."""
         self.in_use = {hosted.manifest.model: hosted for hosted in models}
         self.versions.update((name, hosted.version) for name, hosted in self.in_use.items())
         for name in self.versions.keys() - self.in_use.keys():

@@ -58,7 +58,7 @@ from drlctl.runtime.protocol.events import Source
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Reasons that are logged. They can contain text of the sender, who could fill the disk."""
+"""Most refusal reasons that are logged. They can contain text from the sender, who could otherwise fill the disk."""
 _FROM_CLIENTS = (Join, Enrolment, Score, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
 """Training messages whose field `client` is the name of the sender."""
 _EPISODES = (StartEpisode, ResumeEpisode)

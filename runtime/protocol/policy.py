@@ -16,7 +16,7 @@ class RequestLimits(NamedTuple):
     """The owner's limits for all requests of a device. A release changes them while the device runs."""
 
     deadline_s: float = 0.0
-    """Of requests that name none; 0 leaves it to the clients."""
+    """Deadline of requests that name none; 0 leaves it to the clients."""
     max_similarity: float = 1.0
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
@@ -34,7 +34,7 @@ class Fallback(Protocol):
         """Decide one request."""
 
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
-        """Predict with the speeds of these nodes, if the rule's cost model is made for that. It is quick if they have not changed."""
+        """Use the speeds of these nodes for predictions, if the rule's cost model supports that. Fast if they have not changed."""
 
     @property
     def drift(self) -> tuple[Drift, ...]:
@@ -55,10 +55,10 @@ class DevicePolicy(Protocol):
 
     digest: str
     decisions: tuple[Decision, ...]
-    """Its catalogue, with the lossy choices that are not allowed now."""
+    """The policy's catalogue of decisions, including lossy ones that are not allowed now."""
 
     def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
-        """Choose only what this allows. It is quick if the allowance has not changed."""
+        """Restrict the policy to the decisions that the allowance permits. Fast if the allowance has not changed."""
 
     @property
     def failure(self) -> str:
@@ -66,7 +66,7 @@ class DevicePolicy(Protocol):
 
     @property
     def fallback(self) -> Fallback:
-        """The queue price on the policy's cost model."""
+        """The fallback: the queue-price rule, with the policy's cost model."""
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
@@ -75,7 +75,7 @@ class DevicePolicy(Protocol):
         """Take in the speeds in a report, and compare its requests with their predictions."""
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
-        """Take in the outcome of the request whose observation had this id. Raises nothing."""
+        """Record the outcome of the request whose observation had this id. Raises nothing."""
 
 
 class PolicyStore(Protocol):

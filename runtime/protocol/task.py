@@ -16,7 +16,7 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 State = Literal["ready", "inspecting", "deciding", "queued", "computing", "above", "overdue"]
 """What a task waits for. `ready`: nothing. `above`: the answer of the node above.
-`overdue`: as `above`, while the device computes the same request too (runtime/node/device/hedging.py)."""
+`overdue`: the answer from above is late, so the device computes the same request too (runtime/node/device/hedging.py)."""
 _WHEREABOUTS: dict[State, str] = {
     "computing": "on the {}",
     "above": "while the nodes above the {} computed it",
@@ -37,12 +37,12 @@ class Task:
     client: int = 0
     """The sender's number of the client whose request it is."""
     attempt: int = 0
-    """As in the Work that it came with."""
+    """The `attempt` of its Work message: how often the sender has abandoned a request with the same id."""
     tenant: str = ""
     fresh: bool = False
     """Whether caches and filters are skipped for it."""
     wants_objects: WantsObjects = False
-    """As in Submit."""
+    """Whether it wants a detector's objects in place of the output tensors."""
     payload: Payload = NO_PAYLOAD
     input_bytes: int = 0
     """Size of the payload with which it arrived."""
@@ -70,7 +70,7 @@ class Task:
     """Size of the batch that started."""
     computed_at_s: float = 0.0
     codec_s: float = 0.0
-    """Part of the computation: decoding and encoding."""
+    """Seconds of the computation that were spent on decoding and encoding."""
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
     unsure: Payload | None = None
@@ -99,7 +99,7 @@ class Task:
 
     @property
     def reuse_s(self) -> float:
-        """Inspection of the input, waiting for it included."""
+        """Seconds from its arrival until its input was inspected, waiting included; 0 without an inspection."""
         if self.inspected_at_s:
             return self.inspected_at_s - self.arrived_at_s
         return 0.0
@@ -123,7 +123,7 @@ class Task:
         )
 
     def begin_again(self, payload: Payload) -> None:
-        """Return to this input, and forget the times of the decision that was lost."""
+        """Restart the task from this input, and forget the times of the lost decision."""
         self.payload = payload
         self.started_at_s = self.computed_at_s = self.codec_s = self.handed_at_s = self.answered_at_s = 0.0
         self.upstream_spans = ()
@@ -155,7 +155,7 @@ class Lost(msgspec.Struct, frozen=True):
     task: Task
     message: str
     status: Status = "peer_lost"
-    """With which it ends if nobody else computes it."""
+    """The status with which the task ends if no other node computes it."""
 
 
 Effect = Instruction | Finished | Failed | Lost

@@ -65,7 +65,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         )
 
     def _resolve_own(self, job: FitJob, role: Role) -> FitJob:
-        """Only clients have data and build the network."""
+        """Resolve a job on the clients' own data. Only clients have data and build the network."""
         saved = msgspec.structs.replace(job, folder=self._resolve_state(job.folder) if job.folder and self.state_dir else "")
         if role != "client":
             return saved
@@ -109,7 +109,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 ALLOW_VARIABLE = "DRLCTL_ALLOW"
-"""Environment variable with what every file from elsewhere may use, separated by commas. `drlctl --allow` adds to it."""
+"""Environment variable with the comma-separated paths that configuration files from elsewhere may use. `drlctl --allow` adds to it."""
 
 
 def allowed_names(more: Iterable[str] = ()) -> tuple[str, ...]:

@@ -8,6 +8,6 @@ from drlctl.runtime.training.secure.server_trainer import UnmaskingTrainer
 
 
 def make_server_trainer(prepare: Prepare) -> ServerTrainer:
-    """Raises like `make_trainer` (trainers.py)."""
+    """Build the trainer of a server, one that unmasks updates for secure aggregation. Raises like `make_trainer` (trainers.py)."""
     kind = UnmaskingTrainer if prepare.job.secure_aggregation else ServerTrainer
     return kind(prepare)

@@ -1,4 +1,4 @@
-"""The job of a model that was added to drlctl, on the trainer's host: its first weights, and the state dict of its result.
+"""Prepares a training job for a registered model on the trainer's host: builds the initial weights, and saves the result as a state dict.
 
 Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code of its factory.
 """
@@ -44,7 +44,7 @@ from drlctl.runtime.training.common.probe import probe_network
 
 
 class ModelJob(NamedTuple):
-    """A job that nodes can run, and what its server gets from the session."""
+    """A job that nodes can run, with the initial weights that the session sends to its server."""
 
     job: FitJob
     start: tuple[np.ndarray, np.ndarray]
@@ -52,9 +52,9 @@ class ModelJob(NamedTuple):
 
 
 def job_of_model(job: FitJob) -> ModelJob:
-    """The job with the network, the preprocessing and the weights of `job.model`, and with its classes unless the job names others.
+    """Fill in the job's network, preprocessing and weights from `job.model`. The classes are the model's unless the job names others.
 
-    For other classes the head is new, but keeps what the model knows about classes of the same name.
+    With other classes the head is initialised anew, but keeps its weights for classes of the same name.
     Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's settings do not fit it.
     """
     import_from_here()
@@ -181,7 +181,7 @@ def _input_facts(spec: ModelSpec, version: str) -> ModelFacts:
 
 
 def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor) -> tuple[ModelFacts, torch.Tensor]:
-    """The facts with the network's exits and heads, and its logits [1, C] for the example. The network gets a job's hooks."""
+    """Return `facts` with the network's exits and heads added, and the logits [1, C] of the example. Adds a job's hooks to the network."""
     called: list[tuple[str, int]] = []
     for name, layer in network.named_modules():
         if isinstance(layer, nn.Linear | nn.Conv2d):
@@ -211,7 +211,7 @@ def _logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
 
 
 def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
-    """Raise InvalidModel for a network that answers, but has no gradient or fails in training mode."""
+    """Raise InvalidModel if the network has no gradient or fails in training mode."""
     set_training_mode(network)
     try:
         with step_randomness(0, 0):
@@ -221,7 +221,10 @@ def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
 
 
 def _with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
-    """The job's network as a node has it, with the floats of `served`. In the heads, a class that is not `known` has random weights."""
+    """Build the job's network as a node does, and load the floating-point tensors of `served`.
+
+    In the heads, a class that is not in `known` gets random weights.
+    """
     network = make_job_network(job)
     own = network.state_dict()
     state = {name: tensor if tensor.is_floating_point() else own.get(name, tensor) for name, tensor in served.state_dict().items()}

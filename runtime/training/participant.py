@@ -63,7 +63,7 @@ class Participant:
         self._slowdown = slowdown
         self._read_invitation = read_invitation
         self._wanted_at_s = 0.0
-        """Time at which a trainer has last shown that it follows the current job."""
+        """Last time at which a trainer showed that it still follows the current job."""
         self._start: FitStart | None = None
         self._number = 0
         """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
@@ -71,7 +71,7 @@ class Participant:
         self._prepared: Prepared | None = None
         self._role: RoleBase | None = None
         self._is_invited = False
-        """Whether the current job comes from the node above."""
+        """Whether this node joined the current job by an invitation from the node above."""
         self._lacks_weights = False
         """Whether the server waits for the weights of the job's model."""
         self._parts = Parts("")
@@ -184,7 +184,7 @@ class Participant:
         return self._role.on_upstream_lost(at_s)
 
     def abandon(self, *, erase: bool = False) -> list[Instruction]:
-        """Leave the current job, for example after an error, because its state may be wrong. `erase` as in FitStop."""
+        """Leave the current job, for example after an error, because its state may be wrong. `erase` also deletes its saved state."""
         if self._start is None:
             return []
         job = self.job
@@ -207,14 +207,14 @@ class Participant:
     # ------------------------------------------------------------ large tensors
 
     def _sent(self, instructions: list[Instruction], at_s: float) -> list[Instruction]:
-        """The instructions with large tensors in parts."""
+        """Return the instructions, with large tensors split into parts."""
         out: list[Instruction] = [*self._parts.drop_stalled(at_s)]
         for instruction in instructions:
             out += self._parts.send(self._if_busy(instruction), at_s) if isinstance(instruction, Send) else [instruction]
         return out
 
     def _if_busy(self, carrier: Carrier) -> Carrier:
-        """A Join that passes while weights are on their way must not ask for them again."""
+        """Mark a Join as busy while weights are in transit, so that it does not request them again."""
         if isinstance(carrier.message, Join) and self._parts.is_busy:
             return replace(carrier, message=replace(carrier.message, is_busy=True))
         return carrier
@@ -249,7 +249,7 @@ class Participant:
         return out
 
     def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
-        """A new job replaces the last one of an invitation, whose end the device may have missed."""
+        """Handle an invitation. A new job replaces one from an earlier invitation, because the device may have missed that job's end."""
         if self._start is not None and not self._is_invited:
             return self._enrol(invite.job, error=self._why_busy())
         try:
@@ -364,5 +364,5 @@ class Participant:
 
 
 def _as_ready(request_id: int, prepared: Prepared) -> FitReady:
-    """FitReady's other fields are those of the same name in `prepared`."""
+    """Convert `prepared` to a FitReady, copying the fields of the same name."""
     return convert(asdict(prepared) | {"request_id": request_id, "resumed_round": len(prepared.records)}, FitReady)

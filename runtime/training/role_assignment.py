@@ -13,7 +13,7 @@ from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 NAMES_BYTES = MAX_HEADER_BYTES // 3
 """Limit on the names of all clients of a job, because the server's role and each record list them in one header."""
 TALLY_BYTES = 20
-"""Of a client's result on its held-back data. A record has up to two of them, each with the client's name."""
+"""Size of a client's result on its held-back data. A record has up to two such results per client, each with the client's name."""
 
 BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
 ROLES_DOWNWARDS: tuple[Role, ...] = ("root", "observer", *BETWEEN, "client", "peer")
@@ -23,10 +23,10 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     """The address and the role of a node in a job."""
 
     address: str
-    """Empty for a device that its edge invites."""
+    """The node's address. Empty for a device that is invited by its edge."""
     role: Role
     clients: tuple[str, ...] = ()
-    """Names of the clients whose updates it waits for, or whose tasks it may repeat."""
+    """Names of the clients whose updates the node waits for, or whose tasks it may repeat."""
     client: int = -1
 
 

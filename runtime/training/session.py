@@ -46,11 +46,11 @@ _ids = itertools.count(1 << 41)
 
 
 class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client with its own data says before the first round. Without `ready` and `error`, it has not answered."""
+    """A client's answer to the invitation to a job on its own data. If neither `ready` nor `error` is set, it has not answered."""
 
     name: str
     edge: str = ""
-    """Name of the edge above it."""
+    """Name of the edge above the client."""
     ready: FitReady | None = None
     error: str = ""
 
@@ -72,7 +72,7 @@ class FitSession:
     ) -> None:
         """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
 
-        `start`: the first weights of the job's model (model.py). `keys` as for a Context.
+        `start` holds the initial weights of the job's model (model.py). `keys` is the folder of a keyring.
         """
         self._start = start
         self.job = job
@@ -97,7 +97,7 @@ class FitSession:
     # ------------------------------------------------------------ life of a job
 
     def enrol(self) -> list[EnrolledClient]:
-        """Let the clients of a job on their own data load them, and return what each says. It waits as long as one is loading.
+        """Invite the clients of a job on their own data to load it, and return each client's answer. Waits as long as any is loading.
 
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
@@ -118,7 +118,7 @@ class FitSession:
     def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
         """Give every node its role, from the top down. All nodes load at the same time.
 
-        Clients with their own data get it from `enrol`, and their edges from `revive` if they are away now.
+        Clients with their own data get their roles from `enrol` instead. Their edges, if unreachable now, get theirs later from `revive`.
 
         Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
         """
@@ -209,7 +209,7 @@ class FitSession:
     def revive(self) -> list[str]:
         """Restore the roles of nodes that have restarted, and return their names. Skips nodes that do not answer.
 
-        `report` does that for the server, and edges do it for the devices that they invite.
+        `report` restores the server's role, and edges restore the roles of the devices that they invite.
         """
         revived = []
         for name in self._present():
@@ -225,7 +225,10 @@ class FitSession:
         return revived
 
     def stop(self, *, erase: bool = False) -> None:
-        """Stop the job on every node that answers. Requests go to all nodes before the first answer is awaited. `erase` as in FitStop."""
+        """Stop the job on every node that answers. `erase` also removes the job's state from the nodes' disks.
+
+        Requests go to all nodes before the first answer is awaited.
+        """
         requests = {name: request_id for name in self._present() if (request_id := self._send_stop(name, erase)) is not None}
         until_s = time.perf_counter() + ANSWER_S
         for name, request_id in requests.items():
@@ -248,7 +251,10 @@ class FitSession:
         return [name for name, place in self._places.items() if place.role in BETWEEN]
 
     def _invite(self) -> list[tuple[str, Enrolment]]:
-        """The answers of invited devices, each with the name of its edge. Raises like `invite_devices`, but PeerLost only for all edges."""
+        """Invite the devices, and return (edge name, answer) for each device that answered.
+
+        Raises the errors of `invite_devices`, but PeerLost only if all edges are lost.
+        """
         edges = [self._server] if self.job.root == "edge" else self._between
         answers = []
         lost = []
@@ -270,7 +276,7 @@ class FitSession:
         return msgspec.structs.replace(self._invitation, request_id=next(_ids))
 
     def _start_present(self, names: Iterable[str]) -> dict[str, int]:
-        """Name -> id of the request, for the nodes that have a connection."""
+        """Send FitStart to the named nodes that are connected. Returns node name -> request id."""
         requests = {}
         for name in names:
             with suppress(PeerLost):
@@ -278,7 +284,7 @@ class FitSession:
         return requests
 
     def _present(self) -> list[str]:
-        """Nodes that have not ended. Each of the others would cost a timeout."""
+        """List the nodes that have not ended. Contacting any other node would cost a timeout."""
         return [name for name in self._order() if not self._is_gone(name)]
 
     def _check(self, name: str) -> None:
@@ -294,7 +300,7 @@ class FitSession:
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
 
     def _is_cut_off(self, client: str) -> bool:
-        """Whether the client has ended, or a node between it and the server."""
+        """Whether the client, or a node between it and the server, has ended."""
         above = [name for name, place in self._places.items() if place.role in BETWEEN and client in place.clients]
         return any(self._is_gone(name) for name in (client, *above))
 

@@ -1,7 +1,7 @@
 """The trainer for a node's role in a job. Needs the `train` extra, so the training thread imports this module when a job starts.
 
-A trainer has a node's networks and data, and its answer to `Prepare` as `prepared`. It has a method for each task of its role
-(`ANSWERS` in worker.py), and is for one thread.
+A trainer holds a node's networks and data. Its attribute `prepared` is its answer to `Prepare`. It has a method for each task of its role
+(`ANSWERS` in worker.py), and only one thread may use it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ Trainer = ClientTrainer | ServerTrainer | ExampleSource | CentralTrainer | Split
 
 
 def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
-    """Raises DrlctlErrors for a job that cannot run here: an unknown factory, data set, compressor or aggregator, or foreign state."""
+    """Create the trainer for the node's role.
+
+    Raises a DrlctlError if the job cannot run here: an unknown factory, data set, compressor or aggregator, or another job's saved state.
+    """
     job = prepare.job
     match prepare.role:
         case "root" if job.architecture == "centralised":
@@ -51,7 +54,9 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
 
 
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
-    """On what the node trains, and the name of that for users. `train_on` as in TrainingAccess. Raises InvalidConfig for a missing GPU.
+    """Choose the hardware on which the node trains, and return it with a name for users. Raises InvalidConfig for a missing GPU.
+
+    `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it is empty, the choice is automatic.
 
     Only the clients of federated and hierarchical jobs use more than one core.
     """

@@ -75,7 +75,7 @@ ANSWERS: dict[type[TrainingTask], tuple[str, type[TrainingResult]]] = {
 
 
 class Cancelled(Exception):
-    """The round of these steps is out of date, or the node is leaving the job."""
+    """Raised to stop local steps because their round is out of date, or because the node is leaving the job."""
 
 
 class TrainingWorker(JobThread[TrainingTask, TrainingResult]):

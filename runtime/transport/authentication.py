@@ -20,7 +20,7 @@ from drlctl.runtime.keys.keyring import CHECK_S, Keyring
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Refused connections that are logged, so that strangers cannot fill the disk."""
+"""Maximum number of refused connections that are logged, so that unknown peers cannot fill the disk."""
 _DOMAIN = b"drlctl"
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
@@ -32,7 +32,7 @@ class Gatekeeper:
         self._keyring = keyring
         self._refused: set[tuple[bytes, ...]] = set()
         self.last_refusal = ("", -math.inf)
-        """The host of the last unknown key, and the time by `time.monotonic`."""
+        """The host that last presented an unknown key, and when it did (`time.monotonic`)."""
         self._stopping = threading.Event()
         self._zap = context.socket(zmq.REP)
         self._zap.setsockopt(zmq.LINGER, 0)
@@ -49,7 +49,7 @@ class Gatekeeper:
         self._thread.start()
 
     def close(self) -> None:
-        """Admit nobody any more. Safe to call twice."""
+        """Stop admitting connections. Safe to call twice."""
         self._stopping.set()
         self._thread.join()
         self._zap.close()
@@ -75,7 +75,7 @@ class Gatekeeper:
             self._zap.send_multipart([version, request_id, b"200", b"OK", credentials[0].hex().encode(), b""])
 
     def _log_refusal(self, address: bytes, credentials: list[bytes]) -> None:
-        """Log it once, because clients try again several times a second."""
+        """Log a refusal once per address and key, because clients retry several times a second."""
         if (refused := (address, *credentials)) not in self._refused and len(self._refused) < MAX_LOGGED:
             self._refused.add(refused)
             log.warning("refused a connection from %s, because its key is not allowed here", address.decode(errors="replace"))

@@ -1,4 +1,4 @@
-"""The check of protocol numbers between two processes.  It names the process that needs an upgrade.
+"""Checks the protocol numbers of two processes, and reports which of them needs an upgrade.
 
 Versions with the same protocol number work together. Within one number, messages only grow, and a reader skips fields that it does
 not know. If it meets an unknown kind of message or an unknown value, it is therefore the older one.
@@ -8,7 +8,7 @@ No version may change these two things:
     b"drl" + number                              begins every message
     b"drl" + number + b"!" + software version    the notice, with which a listener answers what it cannot read for such a reason
 
-Only messages that cannot be decoded come here, so requests pay nothing.
+Only messages that cannot be decoded are checked here, so normal requests have no overhead.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _BEGINNING = re.compile(rb"drl(?P<number>\d{1,6})(?P<notice>!(?P<software>[\w.+!
 
 
 def check_version(header: bytes, error: Exception | None = None) -> None:
-    """Raise OtherVersion if a header cannot be decoded because another version has sent it. `error`: that of the decoder."""
+    """Raise OtherVersion if a header cannot be decoded because another version sent it. `error` is the decoder's exception."""
     if (found := _BEGINNING.match(header)) is None:
         return
     number = int(found["number"])

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 SERVICE = "_drlctl-edge._tcp.local."
 LOOPBACK = "127.0.0.1"
 CHECK_S = 1.0
-"""Time between two looks at this host's addresses, and at the trusted keys."""
+"""Interval between checks of this host's addresses and of the trusted keys."""
 CALM_S = 0.05
 """Shortest time between two readings of the announcements, however many arrive."""
 AGAIN_S = 15.0
@@ -39,7 +39,7 @@ AGAIN_S = 15.0
 MAX_HOSTS = 8
 """Most addresses in an announcement. A text record has at most 255 bytes."""
 MAX_NAMES = 1024
-"""Most announcements that are kept; the oldest gives way."""
+"""Maximum number of announcements that are kept. The oldest is dropped first."""
 MAX_STRANGERS = 4
 """Most addresses with untrusted keys that are reported, for the operator who has forgotten to allow one."""
 _PLACE = re.compile(r"[0-9]{1,3}(\.[0-9]{1,3}){3}:[0-9]{1,5}")
@@ -72,7 +72,7 @@ def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], 
 
 
 def _signed(places: str) -> bytes:
-    """With a prefix, because the same key signs releases."""
+    """The bytes that an announcement signs. They begin with the service name, because the same key also signs releases."""
     return f"{SERVICE} {places}".encode()
 
 
@@ -154,7 +154,7 @@ class Browser(_Multicast):
         self._names: dict[str, None] = {}
         self._again_at_s = 0.0
         self.addresses: tuple[str, ...] = ()
-        """As `addresses_in` returns them."""
+        """The addresses that trusted keys have signed, followed by a few with other keys."""
         self.has_edge = False
         """Set by the device. Without an edge, the search starts again every AGAIN_S."""
         super().__init__()

@@ -20,7 +20,7 @@ from drlctl.runtime.transport.tcp_model import Line, RateTrace
 REQUEST_ID_BITS = 20
 """Number of low bits of a request id that count within its episode. Jitter depends only on them, so that it repeats in each episode."""
 MAX_EPISODES = 64
-"""Most clients with an episode of their own on a link. The one that started first is removed first."""
+"""Maximum number of clients with their own episode on a link. The oldest episode is removed first."""
 LEAST_EARLY_SHARE = 0.1
 """Before time zero a link has its first rate, but at least this share of the mean. So an episode can begin in an outage."""
 
@@ -43,9 +43,9 @@ class _Episode:
     seed: int
     zero_s: float
     drawn: tuple[RateTrace, list[float]] | None = None
-    """Drawn when it is first needed. Reading one number from a list is ten times faster than from an array."""
+    """The trace and its rates, drawn on first use. Reading one number from a list is ten times faster than from an array."""
     free_at_s: float = -math.inf
-    """When its last message is sent."""
+    """Time at which the link finishes sending the episode's last message."""
 
 
 class EmulatedLink:

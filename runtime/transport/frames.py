@@ -27,10 +27,10 @@ from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, dtype_of, r
 from drlctl.runtime.transport.compatibility import MAGIC, check_version, unknown_in_message
 
 MAX_FRAMES = 1 + MAX_TENSORS
-"""A header and the tensors."""
+"""Maximum frames in a message: one header, and one frame per tensor."""
 MAX_HEADER_BYTES = 64 * 1024
 MAX_LIST_BYTES = 16 << 20
-"""The same for a controller's lists of members and problems. A member takes about 130 bytes."""
+"""Maximum header size for a controller's lists of members and problems. A member takes about 130 bytes."""
 HEADER_BYTES = 160
 """Estimated header size of a Work message (measured: 120 to 180)."""
 

@@ -1,8 +1,8 @@
 """Limits on what the peers of a listening socket can make its process hold: messages and connections.
 
-Trusted connections share one budget for the messages that are unfinished, unread or unsent. Strangers share a small one of their own.
-A connection is a stranger's until it delivers a message with a trusted key, because libzmq does not tell its key
-before. Without keys, any message is enough.
+Trusted connections share one budget for unfinished, unread and unsent messages. The other connections (strangers) share a small one.
+A connection counts as a stranger until it delivers a message with a trusted key, because libzmq does not reveal its key
+earlier. Without keys, any message is enough.
 
 libzmq limits the size of a frame, but not the number of frames in a message, and it delivers a message only when it is complete. A peer
 that never ends its message would therefore fill the memory. The kernel counts the bytes that each TCP connection has received, so a
@@ -40,18 +40,18 @@ MAX_UNFINISHED_BYTES = MAX_TENSOR_BYTES + 2 * 1024 * 1024
 BUDGET_BYTES = 4 * MAX_UNFINISHED_BYTES
 """Most bytes that all trusted connections hold together, plus KEY_BYTES for each key among them."""
 KEY_BYTES = 2 << 20
-"""A training job sends this much to all its clients at once (runtime/training/common/parts.py)."""
+"""Additional budget for each trusted key. A training job sends this much to all its clients at once (runtime/training/common/parts.py)."""
 MAX_STRANGERS = 2048
 """Most connections of strangers. Each takes some tens of kB. Honest peers beyond this number connect again."""
 HANDSHAKE_BYTES = 4096
 """Most bytes that a peer sends before its key is admitted. An honest one sends about 600."""
 CHECK_S, HURRIED_CHECK_S = 0.05, 0.01
-"""Time between two checks, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per millisecond."""
+"""Interval between checks: normally, and while more than LARGE_BYTES are unfinished. On loopback, a message grows by up to 2 MB per ms."""
 TRUSTED_CHECK_S = 0.2
-"""The same while all peers have trusted keys. Twenty checks a second took 0.7 % of a core."""
+"""Interval between checks while all peers have trusted keys. Twenty checks a second took 0.7 % of a core."""
 LARGE_BYTES = 1024 * 1024
 CONNECTION_S = 0.001
-"""With many connections, the time between two checks for each of them, unless the process grows. A look at one takes about 10 us."""
+"""With many connections, the check interval is this time per connection, unless the process grows. Checking one takes about 10 us."""
 HANDSHAKE_S = 2.0
 """Time for a handshake with keys, beside its round trips."""
 WELCOME_BYTES = 64 + 170
@@ -66,11 +66,11 @@ class PeerAccount:
 
     fd: int
     key: bytes
-    """Its X25519 key; empty without keys."""
+    """The peer's X25519 key; empty without keys."""
     read_bytes: int = 0
-    """Of the messages that the router has read, with their overhead on the wire."""
+    """Bytes of the peer's messages that the router has read, including their overhead on the wire."""
     sent_bytes: int = 0
-    """Of the messages that the router has given to libzmq."""
+    """Bytes of the messages to the peer that the router has handed to libzmq."""
 
 
 @dataclass(slots=True)
@@ -78,11 +78,11 @@ class _Connection:
     host: str
     port: int
     heard_at_s: float
-    """When it delivered its last complete message; before the first one, when it was accepted."""
+    """Time of the connection's last complete message. Before the first one, the time at which the connection was accepted."""
     num_bytes: int = 0
-    """Bytes that the connection had received then."""
+    """Bytes that the connection had received at `heard_at_s`."""
     read_bytes: int = 0
-    """Those of its account then."""
+    """The `read_bytes` of the peer's account at `heard_at_s`."""
     is_trusted: bool = False
 
 
@@ -95,11 +95,11 @@ class ConnectionGuard:
         self._keyring = keyring
         self._stranger_bytes = stranger_bytes
         self._memory_bytes: int | None = None
-        """Of the process, when more than LARGE_BYTES became unfinished; None if there are fewer."""
+        """Resident memory of the process when the unfinished bytes first exceeded LARGE_BYTES; None while they do not."""
         self._max_connections = _free_files()
         self._connections: dict[int, _Connection] = {}
         self.accounts: dict[bytes, PeerAccount] = {}
-        """By the id of the peer."""
+        """Peer id -> the peer's account."""
         self._trusts_all = False
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
@@ -112,7 +112,7 @@ class ConnectionGuard:
         return len(self._connections)
 
     def opened(self, fd: int) -> None:
-        """A connection was accepted. If there are too many, close the one that has been silent for longest."""
+        """Record an accepted connection. If there are too many, close the one that has been silent for longest."""
         self._connections[fd] = _Connection(*find_peer(fd, self._port), time.monotonic())
         self._trusts_all = False
         if len(self._connections) > self._max_connections:
@@ -123,7 +123,7 @@ class ConnectionGuard:
             self.displaced_at_s = time.monotonic()
 
     def closed(self, fd: int) -> None:
-        """A connection has ended."""
+        """Forget a connection that has ended, and its account."""
         self._connections.pop(fd, None)
         for peer, account in self.accounts.copy().items():
             if account.fd == fd:
@@ -189,7 +189,10 @@ class ConnectionGuard:
         return holder is not None or not account.key
 
     def _enforce(self, amounts: dict[int, int], limit: int, what: str) -> None:
-        """Close connections until their amounts are within the limit: of the host that has most, the largest and then the oldest."""
+        """Close connections until their amounts sum to at most `limit`.
+
+        The host with the largest total goes first. Of its connections, the largest goes first, and the oldest in a tie.
+        """
         if sum(amounts.values()) <= limit:
             return
         connections = self._connections.copy()
@@ -226,11 +229,11 @@ class ConnectionGuard:
         return CHECK_S
 
     def _silence(self, fd: int) -> tuple[bool, float]:
-        """Sorts connections: first those of strangers, then by their last message."""
+        """Sort key for connections: strangers first, then by the time of the last message."""
         return self._connections[fd].is_trusted, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
-        """libzmq's events arrive late, so the descriptor may belong to another connection or another listener by now."""
+        """Close a connection. libzmq's events arrive late, so the descriptor may belong to another connection or listener by now."""
         connection = self._connections.get(fd)
         self.closed(fd)
         if connection is None:

@@ -37,7 +37,7 @@ def own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
 
 
 def hosts_for_others() -> list[str]:
-    """The addresses under which other hosts may reach this one: first that of its default route, and IPv6 only if it has no IPv4."""
+    """List the addresses at which other hosts may reach this one, the default route's first. IPv6 is listed only if there is no IPv4."""
     for example, family in zip(_EXAMPLE_HOSTS, (socket.AF_INET, socket.AF_INET6), strict=True):
         addresses = map(ipaddress.ip_address, filter(None, [_source(example, family), *own_hosts(family)]))
         if hosts := [str(address) for address in addresses if not address.is_loopback and not address.is_link_local]:
@@ -50,7 +50,7 @@ def _has_route(host: str, family: socket.AddressFamily) -> bool:
 
 
 def _source(host: str, family: socket.AddressFamily) -> str:
-    """The own address from which packets to the host would be sent; empty if there is no route. None is sent."""
+    """Find the local address from which packets to the host would be sent; empty if there is no route. Sends no packet."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, _ANY_PORT))

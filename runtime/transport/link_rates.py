@@ -131,7 +131,7 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
 
 
 def _link_salt(link: str) -> int:
-    """`uplink` and `wan` are the links of the first node of a tier. Other nodes have their own rates, as `uplink:device-3`."""
+    """Derive a link's seed from its name. A tier's first node has `uplink` or `wan`; others have names like `uplink:device-3`."""
     kind, _, owner = link.partition(":")
     return _LINK_SALT[kind] + (zlib.crc32(owner.encode()) << 8 if owner else 0)
 
@@ -156,7 +156,7 @@ def _decaying_sums(values: np.ndarray, decay: float) -> np.ndarray:
 
 
 def _fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndarray:
-    """Whether each step is in a fade.  One begins or ends at a step whose chance is below the limit for that."""
+    """Mark the steps that are in a fade.  A fade begins at a chance below `begin_below`, and ends at one below `end_below`."""
     changes = np.zeros(len(chances), np.bool_)
     is_fading = False
     for step in np.flatnonzero(chances < max(begin_below, end_below)).tolist():

@@ -1,4 +1,4 @@
-"""The way to a device's loop from other threads of its own process.  It saves two sockets, a thread, and encryption."""
+"""An in-process link from other threads to a device's loop.  It saves two sockets, a thread, and encryption."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from drlctl.runtime.transport.multiplexer import Reply
 from drlctl.runtime.transport.session import LATE_S
 
 WATCH_EVERY_S = 0.25
-"""Time between two looks for requests that the loop has not ended."""
+"""Interval between checks for requests that the loop has not ended."""
 
 
 class LocalLink:
@@ -30,11 +30,11 @@ class LocalLink:
     """
 
     num_breaks = 0
-    """As in Multiplexer."""
+    """Number of connections that have ended.  Always 0; it exists to match Multiplexer."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.peer = secrets.token_bytes(16)
-        """Its id among the loop's peers.  Those of a socket may choose theirs, but cannot guess it."""
+        """This link's id among the loop's peers.  Peers on a socket may choose their own ids, but cannot guess this one."""
         self.inbox: deque[tuple[Submit, Payload, float]] = deque()
         self._wake = wake
         self._ids = itertools.count()
@@ -49,7 +49,10 @@ class LocalLink:
         return not self._closed.is_set()
 
     def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
-        """As `Multiplexer.send`, but InvalidTensor is raised at once."""
+        """Send a request with a new id, and return the future of its reply.  Its deadline counts from `began_at_s`, by `perf_counter`.
+
+        Unlike `Multiplexer.send`, it raises InvalidTensor at once.
+        """
         payload = pack(tensors)
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()

@@ -29,7 +29,7 @@ MAX_SENDS = 2
 SILENCE_S = 120.0
 """If requests have failed for this time without any answer, a new connection replaces this one. A proxy may have dropped it."""
 FIND_EVERY_S = 0.25
-"""Time between two looks for a new address of the device, while there is no connection."""
+"""Interval between checks for a new address of the device, while there is no connection."""
 
 Reply = tuple[Outcome, list[np.ndarray]]
 """The outcome of a request, and the model's outputs."""
@@ -53,7 +53,7 @@ class Multiplexer:
     """A thread that owns the socket, sends requests, and completes their futures.  Any thread or signal handler may call it.
 
     `find_address` gives the device's address, or raises a DrlctlError.  It is asked again while there is no connection.
-    `keys` as in Context.  Raises InvalidConfig for an address that cannot be used.
+    `keys` is the folder of a keyring.  Raises InvalidConfig for an address that cannot be used.
     """
 
     def __init__(self, find_address: Callable[[], str], keys: str = "") -> None:

@@ -1,4 +1,4 @@
-"""The rate of a link, from many acknowledgements: a Kalman filter on the time for one byte.
+"""Estimates the rate of a link from many acknowledgements, with a Kalman filter on the time per byte.
 
 A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings. The jitter of these pings is the noise
 of that sample. So a sample of a slow link counts almost fully, and the samples of a fast link are averaged.
@@ -20,7 +20,7 @@ RETRANSMISSION_S = 0.25
 """Longest delay by one lost packet, beside two round trips. Linux repeats a packet after at least 0.2 s."""
 PING_SMOOTHING = 1 / 16
 DRAINED_S = 0.02
-"""If twice a round trip is this much below the mean, a buffer has drained, and the mean begins again."""
+"""If twice a ping's round trip is this much below the mean, a buffer has drained, and the mean is reset."""
 SHORTEST_S = 1e-5
 """Shorter times are clock noise."""
 
@@ -32,18 +32,18 @@ class RateFilter:
     s_per_byte: float = 0.0
     """0 before the first sample."""
     variance: float = 0.0
-    """Of the estimate, relative to its square."""
+    """Variance of the estimate, relative to the estimate's square."""
     sampled_at_s: float = 0.0
     doubted_bytes: float = 0.0
     """Size of a payload that was much slower than expected, and that no other has confirmed or refuted yet; else 0."""
     round_trip_s: float = 0.0
-    """Mean of the pings that waited behind no payload."""
+    """Mean round trip of the pings that did not wait behind a payload."""
     deviation_s: float = 0.0
     num_pings: int = 0
 
 
 def add_ping(rate: RateFilter, round_trip_s: float) -> None:
-    """A ping was answered that had the link to itself. An outlier counts as a smaller one, because it may have lost a packet."""
+    """Add the round trip of a ping that had the link to itself. A high outlier is clipped, because it may be due to a lost packet."""
     if 2 * round_trip_s + DRAINED_S < rate.round_trip_s:
         rate.num_pings = 0
         rate.deviation_s = 0.0

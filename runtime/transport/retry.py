@@ -33,5 +33,5 @@ class RetransmissionTimer:
         self.wait_s *= 2
 
     def answered(self, at_s: float, dwell_s: float = 0.0) -> None:
-        """The answer arrived. The peer needed `dwell_s` of the time itself."""
+        """Set the wait from an answer's round trip. `dwell_s` is the peer's own processing time, which is subtracted."""
         self.wait_s = self._least_s + max(0.0, at_s - self._first_at_s - dwell_s)

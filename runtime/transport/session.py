@@ -50,7 +50,7 @@ def session_ids() -> itertools.count[int]:
 
 
 def no_connection(address: str, waited_s: float) -> PeerLost:
-    """The error for a node that was not reached.  A node that does not allow a key gives no reason, so the message names that one too."""
+    """Make the error for a node that was not reached.  It also hints at the key, because a node refuses a key without giving a reason."""
     has_key = bool(split_address(address)[1])
     if has_key:
         hint = ", and are you a member of its site?"
@@ -148,7 +148,7 @@ class Session:
         return self._of_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
-        """What an edge serves. Raises like `ask`."""
+        """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for an answer of another kind."""
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
     def ask(

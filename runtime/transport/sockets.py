@@ -40,7 +40,7 @@ from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress
 
 log = logging.getLogger(__name__)
 traffic_bytes = defaultdict[str, float](float)
-"""Address -> the bytes that all dealers of this process have exchanged with it: estimated, until a look has the kernel's count."""
+"""Address -> bytes that all dealers of this process have exchanged with it. An estimate until `Dealer.look` reads the kernel's count."""
 
 HIGH_WATER_MESSAGES = 1000
 """Messages queued per peer and direction before a send is refused."""
@@ -55,7 +55,7 @@ RECONNECT_MAX_MS = 250
 CONNECT_TIMEOUT_MS = 5000
 """Time after which another attempt to connect starts. The system repeats the first packet after 1 s, and then ever more rarely."""
 NETWORK_CHECK_S = 2.0
-"""Time between two looks at this host's routes, while a watched socket has no connection."""
+"""Interval between checks of this host's routes, while a watched socket has no connection."""
 UNACKNOWLEDGED_MS = 30_000
 """Time after which a connection ends if the other host's system acknowledges nothing. A watched one gets a shorter time (tcp.py)."""
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
@@ -72,7 +72,7 @@ CURVE_BYTES = 33
 OVERHEAD_BYTES = CURVE_BYTES + 9
 """Most bytes that a part adds on the wire, with its flags and its length. Source: RFC 23 of ZeroMQ."""
 MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
-"""More than the largest message has. The rest of a longer one is thrown away, which takes a microsecond for each part."""
+"""Limit on the parts of a message, above what the largest valid one has. Further parts are discarded, at a microsecond each."""
 COPY_BELOW_BYTES = 65536
 """Smaller frames are copied, which is faster. Larger ones are sent without a copy, and their buffers must not change."""
 ZERO_COPY_RECV = 10
@@ -153,7 +153,7 @@ def _check_port(address: str) -> None:
 
 
 _numbers = itertools.count()
-"""Of monitors. pyzmq's default names are those of sockets, and libzmq forgets a name only some time after its socket was closed."""
+"""Numbers for monitor names. pyzmq's default names come from the sockets, and libzmq frees a name only some time after a close."""
 
 
 class Endpoint(Protocol):
@@ -202,7 +202,7 @@ class Context:
     ) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
-        For `tcp://KEY@HOST:PORT` that must be the holder of the key. This process then uses its own key, by default that in `keys_dir()`.
+        For `tcp://KEY@HOST:PORT`, the router must hold that key. This process then uses its own key, by default the one in `keys_dir()`.
         `own` replaces that key, and then no keyring is needed. `has_heartbeats`: see HEARTBEAT_MS.
         `counts_attempts`: failed connections count as traffic. Read the monitor all the time then, because a full one blocks libzmq.
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
@@ -243,7 +243,7 @@ class Router:
         self._keyring = keyring
         self.gatekeeper = None
         self.sender: Holder | None = None
-        """Who sent the message that `recv` returned last; None without keys."""
+        """The sender of the last message that `recv` returned; None without keys."""
         self._last_part: zmq.Frame | None = None
         if keyring is not None:
             # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not guess one to which answers still go.
@@ -266,7 +266,7 @@ class Router:
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
         self.address = with_key(bound, keyring.own.public) if keyring is not None else bound
-        """With the key, if it has one, as clients need it."""
+        """The address to which clients connect, including the router's key if it has one."""
 
     def recv(self) -> tuple[bytes, list[Frame]] | None:
         """The next (peer, frames); None if no message waits. Messages with a revoked key are dropped."""
@@ -325,7 +325,7 @@ class Router:
 
     @property
     def displaced_at_s(self) -> float:
-        """The time by `time.monotonic` at which it last closed a connection for lack of files."""
+        """The last time (`time.monotonic`) at which the router closed a connection for lack of file descriptors."""
         return self._guard.displaced_at_s
 
     def close(self) -> None:
@@ -363,7 +363,7 @@ class Dealer:
         if own is not None:
             use_keys(self._socket, own, server_key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts) if is_watched else None
-        """Closed with the socket."""
+        """The monitor of a watched socket's connection, or None. It is closed with the socket."""
         try:
             _attach(self._socket, "connect", place)
         except InvalidConfig:
@@ -372,12 +372,12 @@ class Dealer:
         self.address = address
         self._progress = ConnectionProgress()
         self._unacknowledged_s = 0.0
-        """The limit that was set for the present connection."""
+        """Time limit for unacknowledged data that is set on the current connection."""
         self.is_open = False
         self._counted_bytes = 0.0
-        """Of the present connection."""
+        """Bytes of the current connection that have been added to `traffic_bytes`."""
         self.num_refusals = 0
-        """Connections of a watched socket that have ended during their handshake, since the last one that has not."""
+        """Number of consecutive connections of a watched socket that ended during their handshake."""
 
     @property
     def endpoints(self) -> list[Endpoint]:
@@ -413,7 +413,7 @@ class Dealer:
         traffic_bytes[self.address] += num_bytes
 
     def next_change(self) -> Change:
-        """The next event of the monitor, which must have one."""
+        """Read the monitor's next event. An event must be waiting."""
         assert self.monitor is not None, "only a watched socket has changes"
         change = self.monitor.next()[0]
         if self.monitor.fd < 0:  # a connection has ended, or an attempt has begun
@@ -644,7 +644,7 @@ def _attach(sock: zmq.Socket[bytes], verb: str, address: str) -> None:
 
 
 def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
-    """The frames of the next message; none if it has too many parts. None if no message waits."""
+    """Receive the frames of the next message. Returns an empty list if it has too many parts, and None if no message waits."""
     frames: list[Frame] = []
     divided: list[Frame] = []
     try:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 HEARTBEAT_BYTES = 128
 """Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
 PACKET_HEADER_BYTES = 72
-"""Of IPv6 and TCP with timestamps.  Ethernet, IPv4 and TCP together have 66."""
+"""Header size of IPv6 and TCP with timestamps.  Ethernet, IPv4 and TCP together have 66 bytes."""
 UNACKNOWLEDGED_S = 1.4
 """Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
 
@@ -34,12 +34,12 @@ _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 
 
 class Traffic(NamedTuple):
-    """The counts of a connection. Zeros for other connections than TCP, and for counts that a system does not have."""
+    """The kernel's counters for a connection. They are zero if it is not TCP, or if the system lacks a counter."""
 
     after_gap_sent: int = 0
-    """Packets that the other side has received after one that it lacks."""
+    """Sent packets that the peer has received out of order, after a missing one."""
     round_trip_us: int = 0
-    """Smoothed, with the time in buffers."""
+    """Smoothed round-trip time, including the time in buffers."""
     acknowledged_bytes: int = 0
     received_bytes: int = 0
     sent: int = 0
@@ -47,7 +47,7 @@ class Traffic(NamedTuple):
     """Packets sent and received, acknowledgements included."""
     unsent_bytes: int = 0
     sent_bytes: int = 0
-    """Repetitions included."""
+    """Bytes sent, including retransmissions."""
     repeated_bytes: int = 0
     after_gap_received: int = 0
     """Packets received after one that is missing."""
@@ -69,16 +69,16 @@ class Traffic(NamedTuple):
 
 
 class ConnectionProgress:
-    """Tells a slow connection from a silent peer, by looks at its traffic. The peer is expected to answer what it gets."""
+    """Tells a slow connection from a silent peer by polling its traffic counters. The peer is expected to answer every message."""
 
     def __init__(self) -> None:
         self._traffic = Traffic()
         self._has_message = False
         """Whether a message has arrived since the last look."""
         self._has_question = False
-        """Whether one was sent since the last one arrived."""
+        """Whether a message was sent since the last one arrived."""
         self._new_bytes = 0
-        """Sent since the last look. The kernel may not have them yet."""
+        """Bytes sent since the last call of `look`. The kernel may not have them yet."""
         self._question_end = 0
         """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
         self._waiting_since_s = math.inf
@@ -124,7 +124,7 @@ class ConnectionProgress:
         return UNACKNOWLEDGED_S + self._traffic.allowance_s + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
-        """Whether a question has had neither answer nor progress for `limit_s` and some round trips."""
+        """Whether a sent message has had neither an answer nor progress for `limit_s` plus a few round trips."""
         return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s
 
 
@@ -164,7 +164,7 @@ def abort(fd: int) -> None:
 
 @contextlib.contextmanager
 def _borrowed(fd: int) -> Iterator[socket.socket]:
-    """libzmq's socket as one of Python, which does not close it."""
+    """Wrap libzmq's file descriptor in a Python socket, without closing it afterwards."""
     connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=fd)
     try:
         yield connection

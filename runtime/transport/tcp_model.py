@@ -39,12 +39,12 @@ _MASK = 0xFFFFFFFF
 
 @dataclass(slots=True)
 class RateTrace:
-    """What belongs to the rates of an episode, which are an argument of their own: bytes per second on a grid of GRID_S."""
+    """Metadata of an episode's rate trace. The rates are passed separately, as bytes per second on a grid of GRID_S."""
 
     zero_s: float = 0.0
     """The time of the first rate."""
     total_bytes: float = 0.0
-    """What the link can send until the rates repeat."""
+    """Bytes that the link can send before the rates repeat."""
     early_bytes_per_s: float = 0.0
     """The rate before time zero."""
     salt: int = 0
@@ -63,14 +63,14 @@ class Line:
     arrives_at_s: float = -math.inf
     """When the last message arrives."""
     overtakes_at_s: float = -math.inf
-    """The same for the last message that skipped the queue."""
+    """Arrival time of the last message that skipped the queue."""
     window_bytes: float = WARM_WINDOW_BYTES
     slow_until_s: float = -math.inf
     """When the sender learns of the arrival of the last payload that takes longer than the time between two heartbeats."""
 
 
 def sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_s: float) -> float:
-    """When the last of these bytes is sent, if the first is at `start_s`."""
+    """Compute when the last of `num_bytes` is sent, if sending starts at `start_s`."""
     at_s = start_s - trace.zero_s
     if at_s < 0:
         if num_bytes <= -at_s * trace.early_bytes_per_s:
@@ -105,7 +105,7 @@ def send_payload(
 ) -> float:
     """Queue a payload, and return when it arrives. `period_s`: the time between two heartbeats.
 
-    `number`: that of its request, so that all policies meet the same jitter and loss; negative without one.
+    `number` is the number of the payload's request, so that all policies meet the same jitter and loss. It is negative without a request.
     """
     round_trip_s = 2 * line.delay_s + line.jitter_s
     if line.loss > 0:
@@ -141,7 +141,7 @@ def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: flo
 
 
 def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
-    """The same for the way down, where it does not wait.
+    """Send a message without a payload on the way down, where it skips the queue, and return when it arrives.
 
     On a real link, the kernel shows the receiver that a large answer is arriving. A model at the sender cannot do that.
     """
@@ -174,7 +174,7 @@ def _shrink_window(line: Line, at_s: float) -> None:
 
 
 def _key_of_time(trace: RateTrace, at_s: float) -> int:
-    """Messages without a request draw their jitter by the millisecond, so that one more of them changes nothing for the others."""
+    """Make the jitter key of a message without a request. It is the millisecond, so that an extra message does not affect the others."""
     return 4 * math.floor((at_s - trace.zero_s) * 1000 + 0.5) + 1
 
 

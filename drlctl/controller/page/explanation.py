@@ -26,7 +26,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     choice: DecisionText
     is_chosen: bool
     parts_s: list[float]
-    """On device, uplink, edge, wan and cloud."""
+    """Predicted seconds on device, uplink, edge, wan and cloud."""
     latency_s: float
     accuracy: float
     cost: float
@@ -43,7 +43,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     decider: str
     deadline_s: float
     parts_s: tuple[float, ...]
-    """Measured.  A request without an answer has only those that the device knows."""
+    """Measured seconds of each part of the path.  A request without an answer has only the parts that the device knows."""
     observation: Observation | None
     candidates: list[Candidate]
     """The best ones, the best of each tier, and the chosen one."""

@@ -73,7 +73,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     goals: list[str]
     """A sentence for each goal that all devices meet."""
     devices: list[DeviceView]
-    """Of many, those in most trouble."""
+    """The devices to show.  If there are too many, those in most trouble are chosen."""
     num_devices: int
     num_faulty: int
     routes: RouteMap

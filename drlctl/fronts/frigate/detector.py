@@ -53,7 +53,7 @@ class Detector:
         self._client = client
         self._received = ReceivedModels(config.received) if config.received is not None else None
         self._missing: tuple[str, float, str] = ("", -math.inf, "")
-        """The last model that the device did not have, until when that is believed, and its message."""
+        """The last model that the device did not have, the time until which that is cached, and the error message."""
 
     def handshake(self, file_name: str) -> bytes:
         """Tell whether the model is there.  If not, Frigate sends its file, or reports that it cannot be loaded."""
@@ -85,7 +85,7 @@ class Detector:
         return status(model_saved=True, model_loaded=True)
 
     def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> bytes:
-        """The objects in a frame.  `file_name`: that of the connection's handshake."""
+        """The objects in a frame.  `file_name`: the model file that the connection named in its handshake."""
         if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
             raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
         tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
@@ -99,7 +99,7 @@ class Detector:
         return to_rows(self._find_objects(picture, manifest, header.model_type, deadline_at_s), *picture.shape[:2])
 
     def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> np.ndarray:
-        """The objects that Frigate would find; the model's own if it is not of this type."""
+        """The objects that Frigate would find.  If the model is not of `model_type`, the objects that drlctl's own decoding finds."""
         height, width, _ = picture.shape
         ask = partial(
             self._client.infer,

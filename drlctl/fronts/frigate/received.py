@@ -22,7 +22,7 @@ FILE_NAME = "frigate.onnx"
 
 
 class ReceivedModels:
-    """The latest file, which replaces the one before in `folder`.  A stranger chooses its name, so that is never a path."""
+    """Keeps the latest model file from Frigate in `folder`.  Its name comes from an untrusted peer, so it is never used as a path."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE_NAME

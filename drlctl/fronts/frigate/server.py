@@ -34,7 +34,7 @@ LONGEST_WAIT_S = 0.5
 MAX_OPEN = 32
 """Most requests under way.  Frigate has one for each of its detectors."""
 MAX_OPEN_BYTES = 2 * MAX_TENSOR_BYTES
-"""Most bytes of their frames and files."""
+"""Most bytes of frames and files in all requests that are under way."""
 MAX_PEERS = 256
 """Connections whose models are remembered."""
 
@@ -106,7 +106,7 @@ class FrigateServer:
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
     def _work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
-        """The function that makes the reply, its time limit, and the reply without it."""
+        """The function that makes the reply, its time limit, and the reply to send if it fails or is late."""
         if header.model_request:
             return partial(self._detector.handshake, file_name), HANDSHAKE_S, self._detector.without_device(file_name)
         if header.model_data:

@@ -37,7 +37,7 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
 OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "decision", "fresh", "bgr")
-"""Those of RequestOptions that a query or the parameters of a request may have."""
+"""The names in RequestOptions that a query or the parameters of a request may have."""
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES
 MAX_JSON_BYTES = 16 << 20
@@ -47,9 +47,9 @@ MAX_HELD_BYTES = 256 << 20
 SMALL_BODY_BYTES = 1 << 20
 """Bodies up to this size always have room, so that a few large ones do not lock them out."""
 BODY_S = 60.0
-"""Longest time for a body."""
+"""Longest time for receiving a request's body."""
 QUICK_JSON_BYTES = 1 << 14
-"""More JSON is read in a thread, one request after the other."""
+"""JSON that is longer than this is parsed in a thread, one request after the other."""
 
 _READER = ThreadPoolExecutor(1, "json")
 _INDEX = "/v2/repository/index"
@@ -185,7 +185,7 @@ async def _readiness(client: AsyncClient, model: str) -> Response:
 
 
 async def _infer(client: AsyncClient, manifest: Manifest, version: str, request: Request, body: bytearray) -> Response:
-    """`version`: empty for any.  During a rollout, another one than that of `manifest` may answer then."""
+    """Answer an inference request.  If `version` is empty, any may answer: during a rollout also another one than in `manifest`."""
     options = _read_query(request.scope["query_string"], manifest.model).copy()
     if version:
         options["version"] = version
@@ -228,7 +228,7 @@ def _read_query(query: bytes, model: str) -> RequestOptions:
 
 
 def _options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
-    """Parameters may have further names, which are meant for other servers.  One that looks like a mistyped option is refused."""
+    """The options in a query or in parameters.  Parameters for other servers are ignored, unless they look like a mistyped option."""
     for name in sorted(given.keys() - {*OPTIONS, *(() if is_query else TRITON_PARAMETERS)}):
         if is_query or (len(name) < 100 and similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
             raise InvalidInput(unknown_name("option", name[:100], OPTIONS))

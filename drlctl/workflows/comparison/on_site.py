@@ -49,9 +49,9 @@ class SiteComparison(NamedTuple):
     names: list[str]
     """All policies, for the simulator."""
     live_names: list[str]
-    """Those that run live, beside the heuristic that is best in the simulator."""
+    """The policies that run live, beside the heuristic that is best in the simulator."""
     reference: str
-    """The policy whose gains the report tells."""
+    """The policy with which the others are compared in the report."""
 
 
 def choose_seeds(site: MeasuredSite) -> Sequence[int]:
@@ -63,7 +63,7 @@ def choose_seeds(site: MeasuredSite) -> Sequence[int]:
 
 
 def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None) -> SiteComparison:
-    """Compare the released policy, or a bundle, with those of one tier, and with `names` or else all fast heuristics.
+    """Plan to compare the released policy, or a bundle, with the single-tier policies, and with `names` or else all fast heuristics.
 
     Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
     """

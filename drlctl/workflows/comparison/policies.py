@@ -120,7 +120,7 @@ def with_tau_rules(
 ) -> dict[str, EvaluatedPolicy]:
     """The policies of these names, after `policies_without_rules` has checked them.
 
-    `rules`: the result of `tau_rules`.  `learned`: that of `learned_rule`.
+    `rules`: the result of `tau_rules`.  `learned`: the result of `learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
     policies = dict[str, EvaluatedPolicy]()

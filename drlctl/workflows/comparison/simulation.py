@@ -55,20 +55,20 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     """Policies and the episodes that they run."""
 
     scenario: Scenario
-    """From `for_evaluation`."""
+    """The scenario as `for_evaluation` returns it."""
     profile: Profile
     bundles: dict[str, Bundle] = {}
     """Path -> bundle."""
     names: tuple[str, ...]
     own: dict[str, HeuristicFactory] = {}
-    """Those of the names that are classes of the caller."""
+    """Name -> factory, for the policies in `names` that are the caller's own classes."""
     seeds: range
     event_driven: bool = False
-    """Whether that simulator runs them, also if the compiled one could."""
+    """Whether to use the event-driven simulator even if the compiled one could run the episodes."""
 
 
 def simulated_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
-    """`find_pair`, which measures nothing.  Raises InvalidInput if there is no profile."""
+    """Find a scenario's profile with `find_pair`, without measuring one.  Raises InvalidInput if there is no profile."""
     found = find_pair(scenario, model, path)
     if found is None:
         option = f" --model {model}" if model else ""
@@ -206,7 +206,7 @@ def policies_of(part: SimulatedPart, decisions: CostModel) -> dict[str, list[Eva
 
 
 def _same_but_seed(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
-    """The bundles in groups that differ only in their training seed.  A single group is `learned`, others have the first one's path."""
+    """Group the bundles that differ only in their training seed.  A single group is named `learned`, several by their first paths."""
     groups: dict[bytes, list[str]] = {}
     for path, bundle in bundles.items():
         manifest = bundle.manifest

@@ -32,7 +32,7 @@ from drlctl.workflows.jobs.site_job import SiteJob
 from drlctl.workflows.jobs.workload import labelled_workload
 
 MODEL_NAME = "model"
-"""Of the folder in the run with the last version that was released."""
+"""Name of the run's subfolder with the last version that was released."""
 PAUSE_S = 5.0
 """Pause after each look at the job's weights, so that fast rounds do not keep a core busy with builds."""
 
@@ -43,7 +43,7 @@ def attend_job(
 ) -> Iterator[None]:
     """Run the scenario's job, if it has one, on the nodes of a site.  A new run folder below `root` keeps its weights.
 
-    `tau` as in `LiveJob.begin`.  `sends_workload`: send requests with labels if the job trains their model.  Raises SystemFailure.
+    `tau`: the rule for `LiveJob.begin`.  `sends_workload`: send labelled requests if the job trains their model.  Raises SystemFailure.
     """
     with contextlib.ExitStack() as stack:
         if (job := live_job(scenario, nodes)) is not None:

@@ -22,9 +22,9 @@ CLASS_BYTES = 10
 
 
 def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
-    """The job with all that follows from its model, and its first weights.
+    """Complete a job with all that follows from its model, and return it with its initial weights.
 
-    It refuses an invalid job at once, which nodes would do half a minute later.  Raises like `job_of_model`; MissingExtra; InvalidConfig
+    An invalid job fails at once, not half a minute later on the nodes.  Raises like `job_of_model`; MissingExtra; InvalidConfig
     for an unknown aggregator or compressor, a cut that the network lacks, and a job that is too large for a message.
     """
     find_aggregator(job.aggregator)

@@ -117,7 +117,7 @@ def read_jobs(folder: RunFolder) -> list[FitJob]:
 
 
 def _start_again(job: FitJob) -> tuple[np.ndarray, ...]:
-    """The first weights of a run's model.  Raises InvalidInput if this host's model of that name is not the one with which it began."""
+    """The initial weights of a run's model.  Raises InvalidInput if this host's model of that name has changed since the run began."""
     again, start = resolve_job(job)
     facts = msgspec.structs.replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance
     if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, job.facts]):

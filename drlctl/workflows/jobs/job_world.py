@@ -32,11 +32,11 @@ LONGEST_RUN_S = 120.0
 """A default tau is left out if MIN_ROUNDS of its rounds take longer.  This limit is chosen, not measured."""
 MAX_EPISODE_ROUNDS = 100
 EPISODE_REQUESTS = (10, 5000)
-"""An episode lasts as long as the job or so many of its rounds, but has at least and at most so many requests."""
+"""Fewest and most requests of an episode.  Within these limits, it lasts as long as the job, or MAX_EPISODE_ROUNDS rounds at most."""
 ERRORS_PER_LOSS = 0.1
-"""Assumed share of wrong answers that a loss which is lower by 1 avoids.  It is about that of the scenario `train-and-serve`."""
+"""Assumed drop in the share of wrong answers if the loss falls by 1.  It is about that of the scenario `train-and-serve`."""
 UNREACHABLE_ACCURACY = 2.0
-"""With a target, each round waits for the evaluation of the last, as it does if tau is decided."""
+"""A target accuracy that no job reaches.  With a target, each round waits for the evaluation of the last, as if tau were decided."""
 
 
 def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:

@@ -18,9 +18,9 @@ from drlctl.site.machine import ask_membership, read_machine
 from drlctl.site.members import MEMBERS_NAME, Members, has_members, read_members
 
 MACHINES_NAME = "machines.json"
-"""The file of a run that has them."""
+"""Name of the file in a run's folder that lists the job's machines."""
 NO_CLOUD = " no cloud"
-"""Stands above an edge that is the server. No node has this name."""
+"""A placeholder for the node above an edge that is the job's server. No node has this name."""
 
 
 class Machines(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,7 +39,7 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def locate_site(site: Path) -> Path:
-    """The folder from which a job reads its site: this one, or on a trainer's host one with a new copy of machines and description.
+    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh copy of the machines and description.
 
     Raises InvalidConfig if there is neither, and the errors of `ask_membership`.
     """
@@ -97,7 +97,7 @@ def on_machines(job: FitJob, machines: Machines) -> FitJob:
 
 
 def roles_of(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
-    """The role of each node. `edge_of`: device -> its edge; the others count for the first. An edge without devices relays."""
+    """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices relays."""
     cloud = next(iter(machines.clouds), NO_CLOUD)
     below = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
     upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in below.values()}, **below}

@@ -20,7 +20,7 @@ from drlctl.workflows.jobs.fitting import read_jobs
 
 
 def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVersion] | None:
-    """Build the version of a finished run, unless it is built, and add it to the run's summary.  None without one network of a named model.
+    """Build a finished run's model version if needed, and add it to the summary.  None unless the run trained one network of a named model.
 
     Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
     """

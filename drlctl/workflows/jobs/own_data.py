@@ -28,7 +28,7 @@ OnClients = Callable[[Grid], None]
 
 
 def resolve_for_machines(job: FitJob, machines: Machines) -> tuple[FitJob, tuple[np.ndarray, ...]]:
-    """`resolve_job` for these machines, under a new name, because nodes keep the state of jobs by their names."""
+    """Resolve a job for these machines. It gets a new name, because nodes keep the state of jobs by their names."""
     name = f"{job.model}-{secrets.token_hex(4)}"
     return resolve_job(replace(on_machines(job, machines), name=name, folder=name))
 
@@ -78,7 +78,7 @@ def run_on_machines(
 
 
 def clients_grid(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
-    """What each client has, or why it takes no part."""
+    """A table of each client's data and hardware, or of why it takes no part."""
 
     def row(client: EnrolledClient) -> tuple[str, ...]:
         if (ready := client.ready) is None:
@@ -105,7 +105,7 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
 
 
 def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
-    """Lines about data that the job takes, but that its user may not expect."""
+    """Warnings about data that the job accepts, but that its user may not expect."""
     ready = {client.name: client.ready for client in clients if client.ready is not None}
     is_held = np.any([_has_class(job, one) for one in ready.values()], axis=0)
     lacking = [name for name, held in zip(job.data.classes, is_held, strict=True) if not held]
@@ -127,7 +127,7 @@ def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
 
 
 def who_may_join(job: FitJob, machines: Machines) -> str:
-    """A line about the devices that come later."""
+    """A line that says which devices may join the job later."""
     if job.architecture == "hierarchical" and len(machines.edges) > 1:
         first = next(iter(machines.edges))
         return f"each of these clients may come and go at its present edge, an absent one at {first}; other devices need a new job"
@@ -135,5 +135,5 @@ def who_may_join(job: FitJob, machines: Machines) -> str:
 
 
 def _has_class(job: FitJob, ready: FitReady) -> np.ndarray:
-    """bool [C]"""
+    """For each class of the job, whether the client trains on it, bool [C]."""
     return np.unpackbits(np.frombuffer(ready.classes or b"\0", np.uint8), count=len(job.data.classes)).astype(bool)

@@ -27,7 +27,7 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
 def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None) -> None:
     """Run the remaining jobs of a run.  If there are several, a job that is refused or fails is reported and left out.
 
-    `result` is for a run of one job, as in `run_job`.
+    `result`: the file for the trained state dict, if the run has only one job.
     Raises what `run_job` raises; refusals and RoundFailed only if no job succeeds.
     """
     jobs = ledger.remaining
@@ -46,7 +46,7 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, re
 def run_job(nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
     """Run one job to its end, from its start or its saved state, and return the records of all rounds.
 
-    `result` as in `follow`.
+    `result`: the file for the state dict of the trained network.
     Raises like `resolve_job`, InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
     """
     job, start = resolve_job(job)

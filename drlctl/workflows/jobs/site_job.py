@@ -17,7 +17,7 @@ from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.site.releases import ReleaseFolder
 
 MAX_ROUNDS = 200
-"""So many first rounds of a job are kept."""
+"""Number of a job's first rounds that are kept."""
 NOBODY_DECIDES = (
     "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or train a policy for a site's federated job with"
     " `drlctl train --site --release`"
@@ -30,12 +30,12 @@ class SiteJob(msgspec.Struct, frozen=True, kw_only=True):
     job: FitJob
     initial_loss: float
     rounds: tuple[RoundRecord, ...]
-    """Each has the local steps of the largest client as its tau, also if the job counts epochs."""
+    """The rounds so far.  Their tau is the number of local steps of the largest client, even if the job counts epochs."""
     epoch_steps: int = 1
-    """Local steps in which that client sees all of its examples."""
+    """Local steps in which the largest client sees all of its examples."""
 
     def save(self, site: Path) -> None:
-        """Make it the last job of its model.  A failure is only printed, because the job can go on."""
+        """Save this job as the last one of its model.  A failure is only printed, because the job can go on."""
         try:
             if len(self.rounds) <= MAX_ROUNDS:
                 write_json(locate_job(site, self.job.model), self)
@@ -83,7 +83,7 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
 
 
 def _begin_with_tau(site: Path, job: FitJob, tau: int, given: Sequence[str]) -> FitJob:
-    """If a round is now shorter than an epoch, the job gets more rounds, so that it does not learn less by default."""
+    """Hand tau to the policy, starting at `tau`.  By default, a job whose rounds are now shorter than an epoch gets more of them."""
     if "fit.tau.tau" in given:
         tau = job.tau.tau
     rule = replace(job.tau, rule="decided", tau=min(tau, job.tau.max_tau))

@@ -14,7 +14,7 @@ from drlctl.runtime.training.model import job_of_model
 
 
 class VersionJudge:
-    """Has the answers of each accepted version to the job's held-back data.  The first version is the job's model."""
+    """Compares new weights with each accepted version on the job's held-back data.  The first version is the job's model."""
 
     def __init__(self, job: FitJob) -> None:
         """Raises InvalidDataset, and like `job_of_model`."""
@@ -28,7 +28,7 @@ class VersionJudge:
     def compare(self, weights: Path) -> VersionComparison:
         """Compare a state dict with the last accepted version, or with an earlier one against which it does harm.
 
-        So a class cannot be lost in many small steps.
+        The earlier versions count too, so that a class cannot be lost in many small steps.
         """
         self._network.load_state_dict(load_file(weights))
         self._logits = compute_logits(self._network, self._held_back)
@@ -40,5 +40,5 @@ class VersionJudge:
         return comparison
 
     def accept(self) -> None:
-        """The weights that were compared last are in use now."""
+        """Record that the weights that were compared last are in use now."""
         self._accepted.append((self._logits, []))

@@ -52,7 +52,7 @@ class LabelledWorkload:
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._send_all()), name="workload", daemon=True)
         self.num_answers = Counter[str]()
-        """By the version of the model, in the order of their first answers."""
+        """Version of the model -> number of its answers, in the order of their first answers."""
         self.num_wrong = Counter[str]()
         self.num_unanswered = 0
 

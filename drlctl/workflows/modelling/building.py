@@ -47,11 +47,11 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: tuple[float, ...]
     """Share of right answers of each exit, on the test split; empty without data."""
     largest_difference: float | None
-    """To the untouched model's outputs, at any cut; None if they could not be compared."""
+    """Largest difference from the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
     flops: int
     stored_bytes: int
-    """All its files."""
+    """Size of all files of the variant."""
     loaded_bytes: int | None = None
     """Memory with all segments loaded (runtime/models/building/memory_use.py); None: not measured."""
     stage_reference_s: tuple[float, ...]
@@ -68,7 +68,7 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     directory: str
     exit_ends: tuple[int, ...]
     models: tuple[str, ...]
-    """Of a task: the model of each exit."""
+    """For a task, the model of each exit."""
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
     variants: dict[str, VariantReport]
@@ -76,7 +76,7 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     inputs: tuple[TensorType, ...]
     outputs: tuple[TensorType, ...]
     settings: list[Setting]
-    """These three are empty for a network that drlctl has trained."""
+    """`inputs`, `outputs` and `settings` are empty for a network that drlctl has trained."""
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
 

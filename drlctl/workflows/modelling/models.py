@@ -23,7 +23,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     spec: ModelSpec | None
     """None for a model that was added as a folder."""
     version: str | None = None
-    """This and the next two are None if it is not built yet."""
+    """`version`, `directory` and `manifest` are None if the model is not built yet."""
     directory: str | None = None
     manifest: Manifest | None = None
 

@@ -26,7 +26,7 @@ class Cut(CutPoint, frozen=True, kw_only=True):
     """A place where a network can be cut."""
 
     flops_fraction: float
-    """Share of the FLOPs between the first and the last cut that are before it."""
+    """FLOPs before this cut, as a share of those between the first and the last cut."""
     stages: int | None
     """Number of stages before it, if it was chosen."""
 

@@ -27,7 +27,7 @@ def special_path(model: str, scenario: Scenario) -> Path:
 
 
 def new_profile_path(model: str, scenario: Scenario) -> Path:
-    """The file for a new measurement: the model's own, or if that still serves other scenarios, the special one."""
+    """The file for a new profile: the model's default file, or the scenario's special one if the default file is still valid."""
     path = profile_path(model)
     try:
         _check_model(load_profile(path))
@@ -89,8 +89,8 @@ def _noted(scenario: Scenario, found: Pair) -> Pair:
 def _check_model(profile: Profile) -> None:
     """Raise InvalidProfile if the model has changed since the measurement: its version, exits, variants or examples.
 
-    A missing model is built first.  One that comes with drlctl is not if the profile names no version, or is of running nodes, whose
-    version a new build may not have.  A model that is only a table cannot be built.
+    A missing model is built first, unless it is only a table.  A model that comes with drlctl is not built if the profile names no
+    version, or was measured on running nodes, whose version a new build may not have.
     """
     if profile.table:
         return

@@ -36,16 +36,16 @@ _SEEDS, _STARTS_S = range(8), tuple(range(0, 60, 5))
 MIN_ROUNDS, MAX_STRETCH = 5, 3.0
 """A recording has at least `MIN_ROUNDS` rounds; for that it may take `MAX_STRETCH` times `job.record_s`."""
 EPISODES_COVERED = 2.0
-"""A fitted run has the rounds of so many mean episodes, because episodes differ in length."""
+"""Length of a fitted run, in mean episodes.  It is more than one, because episodes differ in length."""
 PHIS = (1e-4, 1e-6)
-"""Of the fitted runs with adaptive tau.  Only there do clients estimate the loss surface.  The two give small and large taus."""
+"""Values of phi for the fitted runs with adaptive tau, which give small and large taus.  Only these runs estimate the loss surface."""
 
 
 class _Run(NamedTuple):
     name: str
     rule: TauSpec
     taus: Sequence[int] = ()
-    """They are set in turn, each for the same share of the run."""
+    """Taus that are set in turn, each for the same share of the run."""
 
 
 def profile_job_live(

@@ -1,4 +1,4 @@
-"""The world that a site's requests have met, as a scenario: its devices and edges, and traces of their arrivals and links.
+"""Builds a scenario from a site's recorded requests: its devices and edges, and traces of their arrivals and links.
 
 Any device can report anything, so each figure is held within the limits of a scenario.
 """
@@ -37,15 +37,15 @@ SHORTEST_GAP_S = 1e-4
 LONGEST_GAP_S = 10.0
 """A pause counts as at most this long.  All queues are empty by then, and the simulator would only compute more heartbeats."""
 LONGEST_STEP = 5.0
-"""In the trace of a link, a pause counts as at most so many mean gaps.  So requests meet outages as often as the recorded ones did."""
+"""Longest pause in the trace of a link, in mean gaps.  Simulated requests then meet outages as often as the recorded ones did."""
 NUM_LATEST = 50
-"""Requests of each device that tell the deadline and the privacy limit, which the owner may have changed lately."""
+"""Number of each device's latest requests that give the deadline and the privacy limit, which the owner may have changed lately."""
 FASTEST_BYTES_PER_S = 1e11
 LONGEST_DELAY_S = 9.0
 OWN_LINK_RATIO = 2.0
 """An edge gets a link of its own if its rate or delay differs from the usual one by more than this factor."""
 OWN_LINK_OUTAGE = 0.01
-"""Or if it was unreachable for this share of the time more."""
+"""An edge also gets a link of its own if its share of time in outages exceeds the usual one by more than this."""
 
 
 class Timeline:
@@ -64,11 +64,11 @@ class Timeline:
         self.gaps_s = (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
         self._usual_slowdowns: dict[str, float] = {}
-        """By the name of an edge."""
+        """Name of an edge -> its median slowdown."""
         self._reference_s = 0.0
 
     def watch_slow_edges(self, reference_s: float) -> None:
-        """Let `list_working` show the times in which an edge was twice as slow as usual.  `reference_s`: of the full model."""
+        """Make `list_working` account for times when an edge was over twice as slow as usual.  `reference_s`: the full model's time."""
         by_edge = defaultdict(list)
         for request in self.requests:
             for route in _list_routes(request):
@@ -138,14 +138,14 @@ class RecordedLink(NamedTuple):
     traces: list[dict[str, list[float]]]
     """The lines of a trace file, one for each device."""
     rate_bytes_per_s: float
-    """The median while it was up."""
+    """The median rate while the link was up."""
     delay_s: float
     outage_share: float
     down_bytes_per_s: float
-    """The median for large answers; without them, the rate of the way up."""
+    """The median downlink rate, measured on large answers; without any, the uplink rate."""
 
     def differs_from(self, usual: RecordedLink) -> bool:
-        """Whether it is another link than the usual one.  Delays below a millisecond are noise."""
+        """Whether this link differs clearly from the usual one.  Delays below a millisecond are noise."""
         ratios = [self.rate_bytes_per_s / usual.rate_bytes_per_s, (self.delay_s + 1e-3) / (usual.delay_s + 1e-3)]
         return max(*ratios, 1 / min(ratios)) > OWN_LINK_RATIO or self.outage_share > usual.outage_share + OWN_LINK_OUTAGE
 
@@ -158,7 +158,7 @@ def _list_routes(request: Recorded) -> list[RouteView]:
 
 
 def _find_edge_slowdown(request: Recorded, route: RouteView) -> float:
-    """0 if the request's report had no speed of an edge."""
+    """The slowdown of a route's edge at this request; 0 if the request's report had no speed of an edge."""
     if "edge" in request.speeds:
         return request.speeds["edge"].speed.slowdown * route.edge.time_factor
     return 0.0
@@ -184,7 +184,7 @@ def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedL
 
 
 def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None]) -> RecordedLink | None:
-    """`find_views` gives no view of a link that is down, and None if that is unknown.  A trace begins when its link is first up."""
+    """Trace a link from when it is first up; None if it never is.  `find_views` gives [] while it is down, and None if that is unknown."""
     traces = []
     views = []
     down_s = total_s = 0.0
@@ -213,7 +213,7 @@ def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteVie
 
 
 def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path) -> LinkConfig:
-    """A link that the site emulates stays as it is described, because live episodes then have the simulator's rates."""
+    """A link that replays the recorded trace.  An emulated link stays as described, because live episodes then have the same rates."""
     if described.emulated or link is None:
         return described
     path = _write_trace(folder, "link-{}.jsonl", msgspec.json.Encoder().encode_lines(link.traces))
@@ -221,7 +221,7 @@ def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path)
 
 
 def _write_trace(folder: Path, pattern: str, content: bytes) -> str:
-    """The name has a hash of the content, because readers cache traces by their paths."""
+    """Write a trace and return its path.  The name has a hash of the content, because readers cache traces by their paths."""
     path = folder / pattern.format(hashlib.sha256(content).hexdigest()[:8])
     path.write_bytes(content)
     return str(path)
@@ -270,7 +270,7 @@ def _list_edges(device: Timeline, clouds: Collection[str]) -> list[str]:
 
 
 def _replay_edge(name: str, described: Topology, devices: Sequence[Timeline], usual: Timeline, folder: Path) -> EdgeGroup:
-    """A device reports the speed of its home edge, and that of the others relative to it."""
+    """An edge's speed, cores and links, as recorded.  A device reports the speed of its home edge, and the others' relative to it."""
     seen = [
         (request.speeds["edge"], route.edge)
         for device in devices

@@ -48,7 +48,7 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
-    """The examples get the sizes of the requests' pictures.  If most of those are pixels, none is decoded."""
+    """Give the profile's examples the sizes of the requests' pictures.  If most requests carried raw pixels, decoding takes no time."""
     files = profile.files
     sizes = [min(size, LARGEST_INPUT_BYTES) for one in requests if (size := one.observation.file_bytes or one.observation.tensor_bytes)]
     if files is None or not sizes:

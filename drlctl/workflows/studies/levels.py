@@ -34,7 +34,7 @@ from drlctl.workflows.jobs.fitting import fit
 
 TRAINED = 0.65
 EXPORTED = 0.8
-"""Shares of the progress after these steps."""
+"""Shares of the progress that are reached after the training and after the export."""
 
 
 def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, progress: Progress) -> RunFolder:

@@ -141,7 +141,7 @@ def _measure(techniques: Sequence[Technique], profile: Profile, folder: RunFolde
 
 
 def _run_group(group: list[Technique], profile: Profile, run: str, writer: RecordWriter, progress: Progress) -> Evaluation:
-    """Measure techniques whose scenarios are the same two, or one."""
+    """Measure techniques that share their scenario for off and their scenario for on.  The two may be the same."""
     off = group[0].off.scenario
     on = group[0].on.scenario
     with contextlib.ExitStack() as stack:

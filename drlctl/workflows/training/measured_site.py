@@ -48,16 +48,16 @@ from drlctl.workflows.profiles.site_profile import fit_to_requests
 MOST_REQUESTS = 10_000
 """About what the recorder keeps of a device."""
 FEWEST_REQUESTS = 100
-"""Of all devices.  They give the mean arrival rate to about a tenth."""
+"""Fewest requests of all devices together.  They give the mean arrival rate to about a tenth."""
 FEWEST_OF_DEVICE = 20
 STALE_S = 24 * 3600.0
 """A device does not count if its last request is so much older than that of another."""
 QUIET_FACTOR = 10
-"""All devices have as many requests in an episode.  So one whose requests are so much rarer than usual only counts as load."""
+"""A device whose requests are this many times rarer than usual counts only as load, because an episode gives all devices equally many."""
 LARGEST_LOAD = 3.0
 """The load of others counts as at most this many times the capacity of the edge."""
 NUM_PROBES = 12
-"""Requests for each tier that measure a device without recorded ones."""
+"""Number of requests to each tier that measure a device without recorded requests."""
 
 
 class MeasuredSite(NamedTuple):
@@ -65,13 +65,13 @@ class MeasuredSite(NamedTuple):
 
     folder: Path
     pair: Pair
-    """Its world."""
+    """The scenario and the profile that fit the site."""
     policy: ModelPolicy
-    """The released one."""
+    """The released policy."""
     reference: Profile
     model_dir: Path
     devices: Sequence[Timeline]
-    """In the order of the scenario's devices."""
+    """The recorded requests of each device, in the order of the scenario's devices."""
     notices: Sequence[str]
     """What was found and what is left out, a line each."""
     scratch: Path
@@ -80,12 +80,12 @@ class MeasuredSite(NamedTuple):
     """The description's [job].  `pair` has no job."""
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
-        """Those of a bundle's choices that keep the site's limits on privacy and losses."""
+        """The bundle's decisions that keep to the site's limits on privacy and losses."""
         allowed = set(allowed_decisions(self.pair.profile, self.pair.scenario))
         return [decision for decision in bundle.manifest.cost_model.decisions if decision in allowed]
 
     def fit_bundle(self, bundle: Bundle) -> Bundle:
-        """Do as a device does: keep the choices that the site allows, and follow the speeds of the nodes.  Raises InvalidBundle."""
+        """Fit a bundle as a device would: keep the allowed choices, and follow the speeds of the nodes.  Raises InvalidBundle."""
         scenario, profile = self.pair
         bundle.check_model(scenario)
         bundle.check_version(profile.model_version)

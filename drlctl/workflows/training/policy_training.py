@@ -42,9 +42,9 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
     """Mean cost per request on the held-out episodes, by policy."""
     seconds: float
     gain_fraction: float
-    """See TrainResult."""
+    """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
     is_rule: bool
-    """See Bundle."""
+    """Whether the networks correct nothing, so that the bundle decides as the queue price."""
 
 
 def train_part(part: Part, progress: Progress) -> Trained:

@@ -19,9 +19,9 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.workflows.training.measured_site import MeasuredSite
 
 FIRST_SEED = 950_000
-"""No episode from here on has helped to tune or to choose the policy."""
+"""The first seed of the comparison.  No episode from this seed on has helped to tune or to choose the policy."""
 NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
-"""In the compiled and in the event-driven simulator."""
+"""Numbers of episodes in the compiled and in the event-driven simulator."""
 
 
 def may_offer(site: MeasuredSite, path: Path) -> bool:

@@ -28,7 +28,7 @@ MODULES = (
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
-"""Without counts of references to arrays and checks of divisions, the loop compiles and runs several times as fast."""
+"""numba's options. Without reference counting and division checks, the loop compiles and runs several times as fast."""
 SPECIAL: dict[object, dict[str, Any]] = {
     loop.world_of: {"inline": "always"},
     hops.rates_of: {"_nrt": True},
@@ -38,7 +38,7 @@ SPECIAL: dict[object, dict[str, Any]] = {
 
 
 class CompiledLoop(NamedTuple):
-    """The functions of loop.py with these names."""
+    """The compiled entry points of loop.py."""
 
     start_all: Callable[..., None]
     advance_all: Callable[..., tuple[int, int]]
@@ -47,7 +47,7 @@ class CompiledLoop(NamedTuple):
 
 @cache
 def compiled_loop() -> CompiledLoop:
-    """The functions, each of which is compiled or loaded at its first call. Raises ImportError without numba."""
+    """The entry points of the event loop. Each is compiled or loaded at its first call. Raises ImportError without numba."""
     from numba.extending import register_jitable
 
     for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
@@ -61,7 +61,7 @@ def compiled_loop() -> CompiledLoop:
 
 
 def _compile(function: FunctionType, digest: str) -> Any:
-    """numba notices only changes of a function's own file, so the name in its cache has the digest of all the others."""
+    """Compile a function with `digest` in its cached name, because numba itself notices only changes of the function's own file."""
     import numba
 
     named = FunctionType(function.__code__, function.__globals__)
@@ -74,7 +74,7 @@ def _compile(function: FunctionType, digest: str) -> Any:
 
 
 def _digest() -> str:
-    """Of this file, of the code of MODULES, and of the numbers that they import."""
+    """A short hash of this file, of the code of MODULES, and of the numbers that they import."""
     digest = hashlib.sha256(Path(__file__).read_bytes())
     for module in MODULES:
         digest.update(Path(inspect.getfile(module)).read_bytes())

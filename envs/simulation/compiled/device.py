@@ -146,7 +146,7 @@ def _backlog_s(world: World, request: SimulatedRequest) -> float:
 
 
 def follows_decision(request: SimulatedRequest) -> bool:
-    """Whether an open request is on the way that its decision gives it."""
+    """Whether an open request is decided, and the device has not switched to computing a backup."""
     return request.is_decided and request.backup_path < 0
 
 
@@ -309,7 +309,7 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
 
 
 def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:
-    """The request has its outcome. A computation that goes on counts until now."""
+    """End a request and record its outcome. A computation that is still running is charged up to now."""
     env = world.env
     node = request.nodes[DEVICE]
     request.busy_s += workers.running_s(world, node, request.place)

@@ -34,7 +34,7 @@ from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.node.device.routes import UNKNOWN_LINK, UNKNOWN_NODE
 
 FIRST_SIZE = 16
-"""Of each list.  A list doubles when it is too short."""
+"""Initial length of the lists of requests, events, jobs and transfers.  A list doubles when it is too short."""
 _GROWN = {loop.MORE_REQUESTS: "requests", loop.MORE_EVENTS: "events", loop.MORE_JOBS: "jobs", loop.MORE_TRANSFERS: "transfers"}
 
 
@@ -71,7 +71,7 @@ class EpisodeBatch:
     def start(self, pool: Pool, workloads: np.ndarray, links: np.ndarray, tau: TauSpec | None = None) -> None:
         """Start episodes with empty queues: in environment n the workload of pooled episode `workloads[n]` on the links of `links[n]`.
 
-        `tau` as for VectorSim.reset.
+        `tau`: the rule that sets the training job's tau.
         """
         self.index = 0
         """Number of decided requests in each environment."""
@@ -165,14 +165,14 @@ class EpisodeBatch:
         return ended
 
     def _turn(self, index: int, exit_paths: np.ndarray) -> Turn:
-        """Until the request with this index arrives; until all have ended if there is none."""
+        """The input of the loop's next run, which lasts until request `index` arrives.  After the last request, until all have ended."""
         arriving = self._forever, self._nobody, self._nobody
         if index < self.num_requests:
             arriving = self._arrival_s[index], self._order[index], self._examples[index]
         return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, np.zeros((self.num_envs, SIZE)))
 
     def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
-        """The worlds, with longer lists if that was needed, and the records of the requests that have ended."""
+        """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""
         num_ended = 0
         while True:
             if len(self._ended) < worlds.requests.size:
@@ -201,7 +201,7 @@ class EpisodeBatch:
 
 
 def _copied(array: np.ndarray) -> np.ndarray:
-    """A copy.  This function and the next two copy bytes, because numpy copies records field by field."""
+    """Copy a record array as bytes, because numpy copies records field by field.  `_rows` and `_doubled` do so too."""
     return array.view(np.uint8).copy().view(array.dtype)
 
 

@@ -40,7 +40,7 @@ from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 
 class Pool:
-    """P drawn episodes, each with the S requests of its D devices.  `varied_share` as for `episode_scenario`."""
+    """P drawn episodes, each with the S requests of its D devices.  `varied_share`: the share of them with varied links and load."""
 
     def __init__(self, setup: Setup, seeds: Sequence[int], varied_share: float = 0.0) -> None:
         self.num = len(seeds)
@@ -58,9 +58,9 @@ class Pool:
         self.order = arrival_s.argsort(axis=1, kind="stable")
         """[P, S] the ids of the requests in the order of their arrival."""
         self.arrival_s = np.take_along_axis(arrival_s, self.order, axis=1)
-        """[P, S] in that order."""
+        """[P, S] the arrival times, in rising order."""
         self.examples = np.array([requests.example for requests in drawn])
-        """[P, S] by request id."""
+        """[P, S] the index of each request's example, by request id."""
         last_s = arrival_s[:, setup.scenario.workload.num_requests - 1].tolist()  # the first device sends the background load
         jobs = [
             np.append(draw_background(each.background, seed, until_s), np.inf)
@@ -68,26 +68,26 @@ class Pool:
         ]
         self.background_s = np.concatenate(jobs)
         self.first_background = np.cumsum([0, *map(len, jobs[:-1])])
-        """[P] indices into `background_s`."""
+        """[P] index of each episode's first background request in `background_s`."""
         self._rates_per_trace = math.ceil((arrival_s.max() + 2 * setup.constants.deadline_s) / GRID_S) + 1
         self.hops = np.stack([self._hops(*episode) for episode in episodes])
-        """[P, hops]"""
+        """[P, hops] the initial Hop records."""
         self.rates = np.concatenate(self._rates)
         unused = LocalSteps(down=Direction(Line(), RateTrace(), 0, 0))
         self.envs = records([Environment(setup.constants, time_zero_s(each.topology), unused) for each, _ in episodes])
-        """[P]"""
+        """[P] the initial Environment records."""
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
         routers = (new_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.names("device"))
         balance = set_goals(Accounts(), setup.scenario.episode_goals)
         self.devices = records([DeviceState(router, balance) for router in routers])
-        """[D]"""
+        """[D] the initial DeviceState records."""
         self.nodes = records(_nodes(setup, self._ends[0]))
         self.other_clients = [
             OtherClients(each.topology, setup.job.num_clients, seed, time_zero_s(each.topology))
             for each, seed in episodes
             if setup.job is not None
         ]
-        """[P] with a training job."""
+        """[P] the training job's other clients in each episode; empty without a job."""
 
     def _hops(self, scenario: Scenario, seed: int) -> np.ndarray:
         topology = scenario.topology
@@ -116,7 +116,7 @@ class Pool:
         return hops
 
     def _direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
-        """Only the rates that an episode of the pool can reach are kept, because a fleet has thousands of traces."""
+        """Draw one direction of a link.  It keeps only the rates that an episode can reach, because a fleet has thousands of traces."""
         trace, rates = draw_rates(link.rate if direction == "up" else link.down_rate, seed, name, direction, zero_s)
         if len(rates) > self._rates_per_trace:
             rates = rates[: self._rates_per_trace].copy()
@@ -131,7 +131,7 @@ def _no_jobs(topology: Topology) -> RecentJobs:
 
 
 def _nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
-    """`lower`: the lower node of each hop."""
+    """The initial workers of all nodes, tier by tier. `lower`: the lower node of each hop."""
     topology = setup.scenario.topology
     nodes: list[NodeWorkers] = []
     for level, tier in enumerate(TIERS):

@@ -9,13 +9,13 @@ from drlctl.envs.simulation.compiled.state import NO_REQUEST, ScheduledEvent, Wo
 
 
 def use(world: World, request: int) -> None:
-    """One more event or job refers to a request."""
+    """Count one more reference to a request, from an event or a job."""
     if request != NO_REQUEST:
         world.requests[request].num_users += 1
 
 
 def release(world: World, request: int) -> None:
-    """One fewer refers to it. After the last, its place is free."""
+    """Drop one reference to a request. After the last one, its slot is free."""
     if request == NO_REQUEST:
         return
     released = world.requests[request]

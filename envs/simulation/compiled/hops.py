@@ -1,4 +1,4 @@
-"""The messages on a hop, and what its lower node learns from them, as in runtime/protocol/peers/connection.py."""
+"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/protocol/peers/connection.py."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def rates_of(world: World, direction: Direction) -> Sequence[float]:
 
 
 def way_up(world: World, index: int) -> Direction:
-    """The way up of a hop, which it may share with others."""
+    """The upward direction of a hop's link, which other hops may share."""
     return world.hops[world.hops[index].link].up
 
 
@@ -231,7 +231,7 @@ def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEve
 
 
 def heard(hop: Hop, at_s: float) -> None:
-    """A message has arrived from above."""
+    """Note that a message has arrived from the hop's upper node, which shows that it is alive."""
     if not hop.heartbeat.is_reachable and hop.pong_at_s > 0:
         hop.pings_from_s = at_s
     hop.heartbeat.is_unconfirmed = False
@@ -256,7 +256,7 @@ def on_ack(world: World, index: int, number: int) -> None:
 
 
 def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> None:
-    """Keep what an Ack or a Pong tells."""
+    """Store the report that an Ack or a Pong carries."""
     copy_queue(event.queue, hop.queue)
     hop.queue_at_s = event.at_s
     if not is_pong:

@@ -14,7 +14,7 @@ from drlctl.runtime.messages import TauSpec
 
 
 class JobRun(JobRounds):
-    """The rounds, and the devices' view of them."""
+    """The rounds of the training job in N compiled environments, and the devices' view of them."""
 
     def __init__(self, job: TrainingJob, num_envs: int) -> None:
         super().__init__(job, num_envs)
@@ -25,7 +25,7 @@ class JobRun(JobRounds):
     def start(self, envs: np.ndarray, last_s: np.ndarray, others: Sequence[OtherClients], tau: TauSpec | None) -> None:
         """Start the job in the records `envs` [N], with the weights on the device at time 0.  It ends at `last_s` [N].
 
-        `tau` as for JobRounds.
+        `tau`: the rule that sets the job's tau; None: decisions set it.
         """
         self.restart(tau)
         self._others = others

@@ -1,4 +1,4 @@
-"""The event loop of one environment, and the functions that apply it to N. compiler.py makes the latter callable.
+"""The event loop of one environment, and the entry points that run it for N environments. compiler.py compiles the entry points.
 
 Lists have a fixed size here. If one might overflow, a function returns early with that reason, and goes on when it is called again.
 """
@@ -35,7 +35,7 @@ from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
 """The reasons for an early return, as bits."""
 _DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
-"""What happens next. At the same time, the first of these does."""
+"""The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first."""
 
 
 def start_all(worlds: Worlds, has_job: bool) -> None:
@@ -59,7 +59,7 @@ def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple
 
 
 def fork_all(worlds: Worlds, forks: Worlds) -> None:
-    """Copy all that is in use into lists of the same sizes. There the training job pauses, and only the decided requests exist."""
+    """Copy the state in use into `forks`, whose lists have the same sizes. A fork pauses the job and has only the decided requests."""
     for index in range(len(worlds.envs)):
         forks.envs[index] = worlds.envs[index]
         _fork(world_of(worlds, index), world_of(forks, index))
@@ -239,7 +239,10 @@ def _run(world: World, arrival_s: float) -> int:
 
 
 def _reasons_to_stop(world: World) -> int:
-    """The loss of a node may cause an event or a job for each of its requests. Each of an edge's has an event already."""
+    """The reasons for an early return, as bits; 0 if the loop can go on.
+
+    The lists need room for the loss of a node, which may cause an event or a job per request. An edge's requests have an event already.
+    """
     env = world.env
     if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events):
         reasons = MORE_EVENTS
@@ -251,7 +254,7 @@ def _reasons_to_stop(world: World) -> int:
 
 
 def _next(world: World) -> tuple[int, float]:
-    """What happens next, and when."""
+    """The kind and the time of the next timer, event or background request."""
     env = world.env
     first = world.timers[1].what, world.timers[1].at_s
     if env.num_events:
@@ -260,7 +263,7 @@ def _next(world: World) -> tuple[int, float]:
 
 
 def _plan(world: World, node: int) -> None:
-    """Set the timer of a node. Whatever happens changes the state of only one node, and this function is then called for it."""
+    """Set a node's timer to its next due action. Each event changes the state of only one node, and the loop then calls this for it."""
     first = _WORKER, world.nodes[node].done_at_s
     for hop in hops.of_node(world, node):
         first = _earlier(first, _TICK, heartbeat.next_tick_at_s(world.hops[hop].heartbeat))
@@ -294,7 +297,7 @@ def _on_timer(world: World, node: int, what: int) -> None:
 
 
 def _on_event(world: World, event: ScheduledEvent) -> int:
-    """Returns the node at which it has happened."""
+    """Handle an event, and return the node at which it happened."""
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(world, event)

@@ -32,13 +32,13 @@ from drlctl.runtime.protocol.reports.trends import next_averages
     EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG, UPLINK_SPREAD,
     MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
-"""The rows, in the order of RAW_FIELDS."""
+"""Row indices of an observation, in the order of RAW_FIELDS."""
 CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15))
 """The first rows of RawState's contention, machines, prices and max_similarity, and of the job's remaining work; the number of rows."""
 
 
 def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
-    """Write the observation of the request that has just arrived into SIZE zeros. `gap_s`: as for `next_trends`."""
+    """Write the observation of a newly arrived request into `raw`, which is SIZE zeros. `gap_s`: time since the device's last request."""
     env = world.env
     node = request.nodes[DEVICE]
     state = world.devices[node]

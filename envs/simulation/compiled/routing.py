@@ -32,7 +32,7 @@ def is_direct(world: World, server: int) -> bool:
 
 
 def time_factor(world: World, server: int) -> float:
-    """That of the first server of a route, against the usual edge."""
+    """The compute time of a route's first server, relative to the usual edge."""
     if is_direct(world, server):
         return world.env.constants.cloud_time_factor
     return world.nodes[server].time_factor
@@ -61,7 +61,7 @@ def _best(world: World, request: SimulatedRequest) -> int:
 
 
 def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
-    """Whether the edge of a hop is reachable. After a pause there must be time to notice its loss, unless the device is too slow."""
+    """Whether a hop's edge is reachable. After a pause, there must also be time to notice its loss, unless the device alone is too slow."""
     hop = world.hops[index]
     if hop.heartbeat.is_unconfirmed and 0 <= device.spare_s(world, request) < SAFETY * heartbeat.patience_s(hop.heartbeat, hop.estimate):
         return False

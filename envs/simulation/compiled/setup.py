@@ -53,7 +53,7 @@ class Setup:
         paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
         first_direct = paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
         self.demands = _demands(paths, first_direct)
-        """[V] each: for a picture file of mean size, and the change for each byte by which it is larger."""
+        """Two arrays [V] of Demand records: for a picture file of mean size, and the change for each byte by which it is larger."""
         self.leakage = np.array(paths.leakage)
         """[V] leakage of a request whose payload was sent."""
         self.joules = np.array(paths.joules)
@@ -172,7 +172,7 @@ class Answers:
         return wrong
 
     def wrong_if_late(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
-        """The same for the unsure answers of cascades."""
+        """[N] the errors if a late cascade answers with its first model: 1.0 or 0.0, or the expected error."""
         if self._late_error is None:
             return self.wrong(self._first_of_path[exit_paths], examples)
         return self._late_error[exit_paths]

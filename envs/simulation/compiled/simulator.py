@@ -52,7 +52,7 @@ class VectorSim:
     `split`: part of the data set that the inputs are drawn from.
     `decisions`: the decisions of the actions; by default the scenario's catalogue.
     `expected_error`: use expected errors in place of the measured answer to each input.  This reduces the variance of the rewards.
-    `pool_size`: see POOL_SIZE.
+    `pool_size`: the number of device episodes that a reset draws.  Later episodes combine them.
     `own_price`: the price of requests in place of the scenario's objective.
     `varied_share`: the share of the episodes with other links and loads than the scenario's (envs/simulation/variation.py).
     Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for decisions that it does not cover.
@@ -135,7 +135,7 @@ class VectorSim:
         job.decide(np.array(traits.taus)[np.asarray(rows, dtype=np.int64)], due, self.at_s)
 
     def list_accounts(self) -> list[Accounts]:
-        """Those of all devices in all environments."""
+        """The accounts of all devices in all environments."""
         return list(self._batch.worlds.devices["balance"].view(np.recarray).ravel())
 
     @property

@@ -35,15 +35,15 @@ WORK, PING, PROBE, ACK, PONG, RESULT, REFUSAL, LOSS, DECIDED, EXPIRED, START, UP
 
 @dataclass(slots=True)
 class Constants:
-    """What the scenario and the profile say."""
+    """The constants of a simulation, from the scenario and the profile."""
 
     deadline_s: float
     requests_per_device: int
     base_s: float
-    """From an observation to its decision."""
+    """Time from an observation to its decision."""
     max_in_flight: int
     most_routes: int
-    """Of one device."""
+    """Largest number of routes of one device."""
     idle_after_s: float
     has_prices: bool
     hedge: bool
@@ -58,7 +58,7 @@ class Constants:
     cloud_time_factor: float
     """The time of a computation in the cloud, over that on the usual edge."""
     decode_s: float
-    """On the device, for a picture file of mean size."""
+    """Time for the device to decode a picture file of mean size."""
     decode_s_per_byte: float
     computing_watts: float
     sending_watts: float
@@ -74,7 +74,7 @@ class Demand:
     top: int
     """The tier that answers."""
     is_unsure: bool
-    """Whether it leaves the device with the answer of a cascade's first model."""
+    """Whether the request leaves the device with the unsure answer of a cascade's first model."""
     has_job: Annotated[list[bool], 3]
     """Whether a worker of the tier computes or encodes."""
     has_stages: Annotated[list[bool], 3]
@@ -88,26 +88,26 @@ class SimulatedRequest:
 
     place: int
     following: int
-    """The place of the next in its list: the open requests of its device, the ended ones, or the free places."""
+    """The place of the next entry in this request's linked list: its device's open requests, the ended ones, or the free places."""
     num_users: int
-    """Events and jobs that refer to it, and 1 until the caller has its outcome."""
+    """Reference count: the events and jobs that refer to the request, plus 1 until the caller has its outcome."""
     number: int
-    """Among the requests of its device."""
+    """The request's index among those of its device."""
     nodes: Annotated[list[int], 3]
     """The node of each tier. On the direct route, the cloud takes the place of the edge, also in the other fields."""
     hops: Annotated[list[int], 2]
-    """Its route."""
+    """The indices of the uplink and wan hops on the request's route."""
     edge_s: float
-    """Its work on the usual edge. `demand` has that on the nodes of its route."""
+    """The request's compute time on the usual edge. `demand` has the times on the actual nodes of its route."""
     arrival_s: float
     example: int
     more_bytes: float
-    """By which its picture file is larger than the mean."""
+    """Bytes by which the request's picture file is larger than the mean."""
     expires_at_s: Annotated[list[float], 3]
     demand: Demand
     exit_path: int
     backup_path: int
-    """The exit path with which the device computes it after all, or its own if it has an unsure answer; else -1."""
+    """The exit path of the device's backup computation, or the decided one if a cascade's unsure answer is used; else -1."""
     is_open: bool
     is_decided: bool
     """Whether the device has begun to carry out the decision."""
@@ -121,9 +121,9 @@ class SimulatedRequest:
     was_sent: bool
     is_answered: bool
     duration_s: float
-    """Until its outcome."""
+    """Time from the request's arrival to its outcome."""
     busy_s: float
-    """Of the device's processor."""
+    """Time that the device's processor has spent on the request."""
     joules: float
 
 
@@ -133,14 +133,14 @@ class EndedRequest:
 
     env: int
     id: int
-    """In its episode (envs/workload.py)."""
+    """The request's id in its episode (envs/workload.py)."""
     example: int
     decided_path: int
     final_path: int
     """The exit path of its backup, or else the decided one."""
     duration_s: float
     latency_s: float
-    """The deadline if it has no answer."""
+    """`duration_s` if the request was answered, else the deadline."""
     miss: float
     joules: float
     uplink_bytes: float
@@ -159,7 +159,7 @@ class QueuedJob:
 
     request: int
     work_s: float
-    """If it is alone on its node."""
+    """The job's duration if it is alone on its node."""
     started_at_s: float
     done_at_s: float
 
@@ -208,7 +208,7 @@ class QueueReport:
 
 @dataclass(slots=True)
 class AboveReport:
-    """What a Pong tells beside the node's own queue. That of the cloud has only the first four."""
+    """The contents of a Pong besides the node's own queue. A Pong from the cloud has only the first four fields."""
 
     mean_jobs: float = 0.0
     others_share: float = 0.0
@@ -236,9 +236,9 @@ class ScheduledEvent:
     hop: int
     request: int
     transfer: int
-    """The number of the payload that it is or acknowledges; -1 for none."""
+    """The number of the payload that the message carries or acknowledges; -1 for none."""
     time_s: float
-    """Of work: its budget. Of a ping and its answer: when the ping was sent. Of a result: when an empty one would arrive."""
+    """For work, its time budget. For a ping or pong, when the ping was sent. For a result, when an empty result would arrive."""
     was_alone: bool
     queue: QueueReport
     above: AboveReport
@@ -269,7 +269,7 @@ class Hop:
     lower: int
     upper: int
     link: int
-    """The hop whose `up` it uses. Hops over the same link have the same."""
+    """The hop whose `up` direction this hop uses. Hops over the same link share it."""
     owner: int
     """The first hop of its lower node over that link. It keeps the transfers of all of them."""
     up: Direction
@@ -277,22 +277,22 @@ class Hop:
     overhead_s: float
     heartbeat: Heartbeat
     jobs: RecentJobs
-    """Those that have wanted to use a wan."""
+    """Recent requests that an edge has tried to send over this hop, if it is a wan."""
     jobs_above: RecentJobs
-    """Those of the upper node that came over this hop."""
+    """Recent jobs of the upper node that came over this hop."""
     estimate: LinkEstimate = field(default_factory=LinkEstimate)
     num_sent: int = 0
     num_transfers: int = 0
     pings_from_s: float = 0.0
-    """Earlier pings count no more."""
+    """Pings that were sent before this time do not count for the link estimate."""
     queue: QueueReport = field(default_factory=QueueReport)
     queue_at_s: float = 0.0
-    """When that report arrived."""
+    """When the report in `queue` arrived."""
     above: AboveReport = field(default_factory=AboveReport)
     pong_at_s: float = 0.0
 
     route: Route = field(default_factory=Route)
-    """Of a device's hop, as at its last choice."""
+    """For a device's hop, the state of its route at the device's last choice of a route."""
 
     counted_s: float = 0.0
     """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`."""
@@ -307,21 +307,21 @@ class LocalSteps:
     """The first device's part of a training job."""
 
     down: Direction
-    """The weights have a line of their own."""
+    """The downlink for the weights, which has its own queue."""
     up_bytes: int = 0
     down_bytes: int = 0
     aggregation_s: float = 0.0
     has_begun: bool = False
     last_s: float = -math.inf
-    """The job ends then."""
+    """When the job ends."""
     work_s: float = 0.0
-    """Of the next round."""
+    """Duration of the next round's local steps."""
     left_s: float = 0.0
-    """Of this round, at `resumes_at_s`."""
+    """Duration of this round's local steps that are left at `resumes_at_s`."""
     resumes_at_s: float = 0.0
     done_at_s: float = math.inf
     transfer: int = -1
-    """Of the last update."""
+    """The payload number of the last update."""
     is_aggregated: bool = False
     """Whether the loop waits for the caller to set `work_s`."""
     lands_at_s: float = 0.0
@@ -344,7 +344,7 @@ class DeviceTrends:
 
 @dataclass(slots=True)
 class DeviceState:
-    """What a device has beside its workers and its hop."""
+    """The state of a device, apart from its workers and its hops."""
 
     router: Router
     balance: Accounts
@@ -364,7 +364,7 @@ class DeviceState:
 
 @dataclass(slots=True)
 class Environment:
-    """What an environment has only once."""
+    """The state of an environment that belongs to no single node, hop or request."""
 
     constants: Constants
     zero_s: float
@@ -385,7 +385,7 @@ class Environment:
     """Places of `World.requests` that have been used."""
 
     most_open: int = 0
-    """The most so far on one device. This and the next two say when the lists must grow."""
+    """Peak number of open requests on one device. With `most_jobs` and `most_transfers`, it tells when the lists must grow."""
     most_jobs: int = 0
     most_transfers: int = 0
 
@@ -403,16 +403,16 @@ class World(NamedTuple):
     events: list[ScheduledEvent]
     """A binary heap from index 1 on. Index 0 has the event that is being handled."""
     jobs: list[list[QueuedJob]]
-    """By node."""
+    """For each node, the ring buffer of its jobs."""
     transfers: list[list[NumberedTransfer]]
-    """By hop, the oldest first."""
+    """For each hop, the unacknowledged payloads, the oldest first."""
     rates: Sequence[float]
     background_s: Sequence[float]
     backups_s: Sequence[float]
 
 
 class Worlds(NamedTuple):
-    """The same for N environments. Those in STATE are arrays of records, [N, ...]."""
+    """The fields of World for N environments. The fields in STATE are arrays of records, [N, ...]."""
 
     envs: Any
     devices: Any
@@ -429,22 +429,22 @@ class Worlds(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """What happens between two observations of N environments."""
+    """The input and output arrays of the loop's run between two observations of N environments."""
 
     num_decided: int
-    """Requests of each environment, with this decision."""
+    """Number of decided requests in each environment, including this decision."""
     exit_paths: Any
-    """[N] of the decisions, indices into the next two."""
+    """[N] the exit paths of the decisions, as indices into `demands` and `per_file_byte`."""
     demands: Any
     per_file_byte: Any
     arrival_s: Any
-    """[N] of the next requests, like the next two. If it is infinite, no request comes, and all others end."""
+    """[N] arrival times of the next requests, which `ids` and `examples` describe. Infinite: no request comes, and all others end."""
     ids: Any
     examples: Any
     more_bytes: Any
-    """By example."""
+    """For each example, the bytes by which its picture file is larger than the mean."""
     observed: Any
-    """[N, observation.SIZE] zeros for their observations."""
+    """[N, observation.SIZE] zeros, into which the loop writes the observations of the next requests."""
 
 
 STATE = Worlds._fields[: Worlds._fields.index("rates")]
@@ -452,7 +452,7 @@ STATE = Worlds._fields[: Worlds._fields.index("rates")]
 
 @cache
 def dtype_of(kind: Any) -> np.dtype[Any]:
-    """The record of a class with annotated fields."""
+    """The numpy record dtype of a class with annotated fields."""
     if get_origin(kind) is Annotated:
         inner, size = get_args(kind)[:2]
         if get_origin(inner) is not list:

@@ -60,7 +60,10 @@ class EventSim:
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
-        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.  `tau` as for VectorSim."""
+        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.
+
+        `tau`: the rule that sets the training job's tau in these and later episodes; None: decisions set it.
+        """
         first = [int(seed) for seed in seeds]
         if len(first) != self.num_envs:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
@@ -69,7 +72,10 @@ class EventSim:
         return self._start(first)
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
-        """Decide the observed request of every environment.  Arguments and result as for VectorSim."""
+        """Decide the observed request of every environment: `actions` int [N].
+
+        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves the taus as they are.
+        """
         taus = self._due_taus(tau_rows)
         chosen = np.asarray(actions, dtype=np.int64)
         predicted = self._predictor.run(self._raw).cost[chosen, self._envs].tolist()
@@ -114,7 +120,7 @@ class EventSim:
         return np.array([episode.job.rounds.take_loss_drop()[0] if episode.job is not None else 0.0 for episode in self._episodes])
 
     def list_accounts(self) -> list[Accounts]:
-        """Those of all devices in all environments."""
+        """The accounts of all devices in all environments."""
         return [client.machine.ledger.balance for episode in self._episodes for client in episode.clients]
 
     @property
@@ -179,7 +185,7 @@ class EventSim:
         return wrong
 
     def _action_of(self, env: int, outcome: Outcome) -> int:
-        """Index of the decision that has answered.  The device's backups follow the actions."""
+        """Index of the decision that produced the answer.  The device's backup decisions are numbered after the actions."""
         if outcome.decided_by == "fallback" and outcome.decision is not None:
             return self._backups[outcome.decision]
         return self._actions[env][outcome.request_id]

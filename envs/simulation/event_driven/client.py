@@ -24,7 +24,7 @@ class DeviceClient:
         self._clock = clock
         self._seed = seed
         self.first_id = index * constants.scenario.workload.num_requests
-        """Of its requests in the episode.  The device and the methods of this class count them from 0."""
+        """The episode-wide id of this device's first request.  The device and the methods of this class count requests from 0."""
         self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples, index)
         self.inputs: dict[int, SimulatedInput] = {}
         """Request id -> input, for requests that were sent."""

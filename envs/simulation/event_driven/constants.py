@@ -69,14 +69,14 @@ class SimulationConstants:
             self.configs = [msgspec.structs.replace(config, upstream="") if config.tier == "edge" else config for config in below]
 
     def worker_of(self, node: NodeConfig) -> Worker:
-        """The workers of a node. Those of equal nodes share what they have computed."""
+        """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""
         key = node.tier, self.profile.cores(self.topology, node.tier, node.name).speedup
         if key not in self._workers:
             self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.answers, key[1])
         return self._workers[key]
 
     def of_episode(self, seed: int, varied_share: float) -> SimulationConstants:
-        """The constants with the links and loads of `episode_scenario`."""
+        """A copy with the links and loads of this seed's episode.  The share `varied_share` of all seeds gets varied ones."""
         other = copy.copy(self)
         other.scenario = episode_scenario(self.scenario, self.profile, seed, varied_share)
         other._set_nodes(other.scenario)

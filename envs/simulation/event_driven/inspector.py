@@ -27,7 +27,7 @@ class Pictures:
         self._seed = seed
 
     def picture(self, simulated_input: SimulatedInput) -> np.ndarray:
-        """The picture of a request, perturbed if it has one of its own."""
+        """The picture of a request, with its perturbation if it has one."""
         assert self._examples is not None, "SimulationConstants loads the examples if inspectors need pictures"
         image: np.ndarray = self._examples.images[simulated_input.example]
         if simulated_input.picture >= 0:

@@ -53,7 +53,7 @@ class VirtualNode(ABC):
 
     @abstractmethod
     def _perform(self, instruction: Instruction) -> None:
-        """Carry out what the state machine wants."""
+        """Execute one instruction of the state machine."""
 
 
 class SimulatedNode(VirtualNode):
@@ -81,7 +81,7 @@ class SimulatedNode(VirtualNode):
         self.handle(Tick(at_s=self._clock.now_s, memory_bytes=memory_bytes))
 
     def handle(self, event: Event) -> None:
-        """Handle an event after the emulated links have seen it, or have told what moves on them."""
+        """Handle an event.  The emulated links see each received message first, and report their progress before each Tick."""
         if isinstance(event, Received):
             self.links.received(event)
         elif isinstance(event, Tick):

@@ -34,12 +34,12 @@ class EventSystem:
         self._request_id = -1
 
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
-        """See System and TrainingSystem."""
+        """Start an episode with empty queues.  `tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._episode = EventEpisode(self._constants, seed, tau)
         return self._next_step(self._episode)
 
     def execute(self, decision: Decision) -> SystemStep:
-        """See System.  Raises InvalidDecision for a decision that the profiled model cannot execute."""
+        """Execute a decision, and simulate until a request needs the next.  Raises InvalidDecision if the model cannot execute it."""
         if self._episode is None or self._request_id < 0:
             raise SystemFailure("no request awaits a decision; call reset first")
         self._episode.decide(self._request_id, self._valid(decision))
@@ -51,7 +51,7 @@ class EventSystem:
         self._request_id = -1
 
     def job_report(self) -> JobReport | None:
-        """See TrainingSystem."""
+        """Results so far of the training job in this episode; None without a job or an episode."""
         if self._episode is not None and self._episode.job is not None:
             return self._episode.job.rounds.report(0)
         return None
@@ -59,7 +59,7 @@ class EventSystem:
     def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
         """Simulate the episode of `seed` with `decisions[i]` for request i.  Returns the outcomes in the order in which requests ended.
 
-        Requests without a decision end as if the device had refused them.  `tau` as for `reset`.
+        Requests without a decision end as if the device had refused them.  `tau`: the rule that sets the training job's tau.
         """
         valid = {request_id: self._valid(decision) for request_id, decision in decisions.items()}
         episode = EventEpisode(self._constants, seed, tau)

@@ -18,7 +18,7 @@ from drlctl.runtime.protocol.reuse.streams import ExitAnswer
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 MAX_READ = 10_000
-"""Most logits whose meaning is kept. Answers from a cache are new objects each time."""
+"""Largest number of parsed logits that are cached. The limit is needed because reused answers are new objects each time."""
 
 
 class RunCost(NamedTuple):
@@ -67,7 +67,7 @@ class KnownAnswers:
         return self._answers[(self.label(example) + wrong) % len(self._answers)]
 
     def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
-        """Like `read_answer`, but only once for the same logits. They are kept, so that no other object gets their id."""
+        """`read_answer`, cached by the id of `logits`. The cache keeps the logits alive, so that no other object gets their id."""
         key = id(logits), exit
         if key not in self._read:
             if len(self._read) >= MAX_READ:
@@ -77,7 +77,7 @@ class KnownAnswers:
 
 
 class Worker:
-    """The workers of one tier.  `speedup` as in Cores."""
+    """The workers of one tier.  `speedup`: how many times as long a run takes if it is not alone, and so has only one thread."""
 
     def __init__(
         self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers, speedup: float = 1.0

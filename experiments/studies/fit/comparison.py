@@ -12,7 +12,7 @@ import numpy as np
 from drlctl.runtime.messages import FitJob, Outcomes, VersionOutcomes
 
 TOLERANCE = 0.01
-"""A loss of accuracy that does not count as harm. With many examples, nearly any training clearly costs some class a little."""
+"""The largest loss of accuracy that does not count as harm. With many examples, nearly any training shows a small loss in some class."""
 
 
 class AccuracyChange(msgspec.Struct, frozen=True):
@@ -38,18 +38,18 @@ class VersionComparison(msgspec.Struct, frozen=True):
     """The evidence for or against a new version."""
 
     changes: list[AccuracyChange] = []
-    """The first is of all examples. Empty if nothing was compared."""
+    """The change for each group, starting with the group of all examples. Empty if nothing was compared."""
     unmeasured: list[str] = []
     """The groups about which nothing is known."""
 
     @property
     def is_better(self) -> bool:
-        """Whether it has more right answers, and harms no class and no client."""
+        """Whether the new version has more right answers, and harms no class and no client."""
         return bool(self.changes) and self.changes[0].new > self.changes[0].old and not self.harms
 
     @property
     def harms(self) -> list[AccuracyChange]:
-        """The groups for which it is clearly worse."""
+        """The groups for which the new version is clearly worse."""
         return [change for change in self.changes if change.is_harm]
 
     def describe(self) -> str:

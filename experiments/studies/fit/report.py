@@ -89,7 +89,7 @@ def comparison_grid(comparison: VersionComparison) -> Grid:
 
 
 def missing_jobs(run: FitRun) -> list[str]:
-    """A line for each job that failed and for all that rounds went without, and one for the jobs that did not finish."""
+    """Lines about what is missing: jobs that were refused or failed, clients or attempts that rounds left out, and unfinished jobs."""
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
     lines += [f"{job.name}: {count} of {job.rounds} rounds went without {what}" for job in run.jobs for what, count in job.left_out.items()]
     if run.unplayed:

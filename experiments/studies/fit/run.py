@@ -19,7 +19,7 @@ from drlctl.runtime.messages import FitJob, RoundRecord
 
 
 class LeftOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A job of several that was refused or failed."""
+    """A job that was refused or failed while the run continued with its other jobs."""
 
     name: str
     reason: str
@@ -31,7 +31,7 @@ class TrainedVersion(msgspec.Struct, frozen=True, kw_only=True):
     model: str
     version: str
     old_version: str
-    """The one from which the job started."""
+    """The version from which the job started."""
     folder: str
     comparison: VersionComparison = VersionComparison()
     notes: tuple[str, ...] = ()

@@ -23,9 +23,9 @@ class Reached(msgspec.Struct, frozen=True, kw_only=True):
     rounds: int
     seconds: float
     joules: float
-    """Of all devices, modelled."""
+    """Modelled energy of all devices."""
     uplink_bytes: int
-    """Up and down."""
+    """Bytes over the uplink, in both directions."""
 
 
 class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,23 +41,23 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     rounds: int
     seconds: float
     accuracy: float | None
-    """On the test split after the last round."""
+    """Accuracy on the test split after the last round."""
     best_accuracy: float | None
     loss: float
     """Mean over clients in the last round."""
     reached: Reached | None
-    """The target, or `NEAR_BEST` of the best accuracy; None if there were no evaluations, or the target was not reached."""
+    """The effort to reach the target accuracy, or `NEAR_BEST` of the best one if there is no target; None if not evaluated or reached."""
     compute_s: float
     transfer_s: float
     waiting_s: float
-    """These three sum to the time from sending the weights to the last update, over all rounds.  Aggregation, unmasking and evaluations are
-    only in `seconds`."""
+    """`compute_s`, `transfer_s` and `waiting_s` sum to the time from sending the weights to the last update, over all rounds.
+    Aggregation, unmasking and evaluations are only in `seconds`."""
     uplink_up_bytes: int
     uplink_down_bytes: int
     wan_up_bytes: int
     wan_down_bytes: int
     device_joules: float
-    """All devices, modelled."""
+    """Modelled energy of all devices."""
     raw_bytes: int
     """Raw training data that left its owner."""
     secure_aggregation: bool = False
@@ -71,7 +71,7 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     air: AirCost | None = None
     """Mean over the rounds of the MODELLED upload over the air."""
     snr_db: float | None = None
-    """Of the modelled air."""
+    """Signal-to-noise ratio of the modelled over-the-air aggregation."""
     missing: int
     """Answers that never arrived, over all rounds."""
     refused: int
@@ -79,7 +79,7 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     model: str = ""
     """The model that the job has trained, if any."""
     comparison: VersionComparison = VersionComparison()
-    """Of the first and the last weights, if the clients have their own data."""
+    """Comparison of the first and the last weights, if the clients have their own data."""
     left_out: dict[str, int] = {}
     """A client or an attempt, with the reason -> number of rounds that went without it."""
 

@@ -114,5 +114,5 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
 
 
 def _plain(local: LocalSpec) -> LocalSpec:
-    """Without the proximal term and gradient clipping, which need the gradient of the whole network."""
+    """Turn off the proximal term and gradient clipping, which need the gradient of the whole network."""
     return msgspec.structs.replace(local, proximal=0.0, max_gradient_norm=0.0)

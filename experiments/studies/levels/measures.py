@@ -22,19 +22,19 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     """The measurements of a whole training job, or of one request."""
 
     offloaded_bytes: float
-    """Sent by the devices.  Training: by all.  Inference: mean per request."""
+    """Bytes sent by the devices.  Training: the total of all devices.  Inference: mean per request."""
     num_links: int
     """Links that offloaded data crossed."""
     transfer_s: float
-    """Training: of the slowest client, over all rounds.  Inference: median over requests, both ways."""
+    """Transfer time.  Training: of the slowest client, over all rounds.  Inference: median over requests, both ways."""
     compute_s: float
-    """The same for computing, summed over the tiers."""
+    """Computing time.  Training: of the slowest client, over all rounds.  Inference: median over requests, summed over the tiers."""
     device_joules: float
-    """Modelled.  Training: all devices.  Inference: mean per request."""
+    """Modelled device energy.  Training: the total of all devices.  Inference: mean per request."""
     exposed: float
     """Privacy.  Training: bytes of raw examples that left their owner.  Inference: mean distance correlation of sent data and input."""
     wan_bytes: float
-    """Both ways."""
+    """Bytes over the WAN link, in both directions."""
     accuracy: float | None
 
 
@@ -50,7 +50,7 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     training: Measures
     inference: Measures
     latency_s: float
-    """Median, as in `METRICS`."""
+    """Median latency.  A request without an answer counts with at least its deadline."""
     requests: int
     failed: int
     served_accuracy: float
@@ -114,5 +114,5 @@ def summarise_level(
 
 
 def _stages_by_tier(cuts: tuple[int, int], end: int) -> str:
-    """`edge [0,2) cloud [2,3)`."""
+    """Describe which stages each tier runs, such as `edge [0,2) cloud [2,3)`."""
     return " ".join(f"{tier} [{start},{stop})" for tier, start, stop in tier_stages(cuts, end) if start < stop)

@@ -27,7 +27,7 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """The policies of an evaluation and their systems."""
 
     scenario: Scenario
-    """From `for_evaluation`."""
+    """The scenario, with the episode length that `for_evaluation` sets."""
     policies: Mapping[str, EvaluatedPolicy]
     make_system: Callable[[], System]
     simulated_policies: Mapping[str, EvaluatedPolicy] = {}

@@ -24,11 +24,11 @@ class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
 
     headline: str
     differences: tuple[str, ...]
-    """The policies against `Summary.reference`."""
+    """One sentence per verdict, naming the policies that are cheaper than, similar to or more expensive than `Summary.reference`."""
     wins: tuple[str, ...]
-    """Where the learned policy is better."""
+    """The respects in which the learned policy is better."""
     losses: tuple[str, ...]
-    """Where it is worse, or the difference is not clear."""
+    """The respects in which the learned policy is worse, or the difference is not clear."""
     caveats: tuple[str, ...]
     """Conditions and limits of the figures."""
 
@@ -87,7 +87,7 @@ def host_notice(summary: Summary) -> list[str]:
 
 
 def seeds_notice(summary: Summary) -> list[str]:
-    """A sentence about the intervals if there are fewer than `ENOUGH_SEEDS`."""
+    """A warning about wide intervals if the run has fewer than `ENOUGH_SEEDS` seeds."""
     num = len(summary.seeds)
     if num >= ENOUGH_SEEDS:
         return []
@@ -109,7 +109,7 @@ def fallback_notice(summary: Summary) -> list[str]:
 
 
 def lost_episodes(summary: Summary) -> list[str]:
-    """One line for each policy and error, with the seeds."""
+    """Describe the failed episodes: one line for each policy and error, with the seeds."""
     seeds: dict[tuple[str, str], list[str]] = {}
     for failure in summary.failures:
         seeds.setdefault((failure.policy, failure.error), []).append(str(failure.seed))
@@ -133,7 +133,7 @@ def _headline(summary: Summary) -> str:
 
 
 def _against_the_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
-    """(whether it is a win, sentence) for each load, and for the episodes."""
+    """Compare the learned policy with the best heuristic at each load and by episodes won.  Yields (whether it wins, sentence)."""
     for row in comparison.by_load:
         load = f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s)"
         costs = f"cost {COST.write(row.cost)} against {COST.write(row.reference_cost)}"
@@ -145,7 +145,7 @@ def _against_the_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
 
 
 def _metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
-    """The same for the learned policy against the best heuristic of each metric, at any cost."""
+    """Compare the learned policy with each metric's best heuristic, whatever that costs.  Yields (whether it wins, sentence)."""
     heuristics = heuristics_among(summary.policies, summary.learned)
     for metric in metrics_in("conclusions"):
         values = {name: value for name in heuristics if (value := getattr(summary.policies[name], metric.key)) is not None}

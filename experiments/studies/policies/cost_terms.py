@@ -10,9 +10,9 @@ from drlctl.envs.objective import JOB_TERMS, TERMS, TRAINING_TERM, Objective
 class _Words(NamedTuple):
     label: str
     price: str
-    """Follows the weight in the definition."""
+    """The words that follow the weight in the definition of the cost."""
     units: float = 1.0
-    """SI units in the unit that `price` names."""
+    """The size of the unit that `price` names, in SI units: 1e6 for MB."""
 
 
 _WORDS = {
@@ -28,7 +28,7 @@ _WORDS = {
 
 
 def term_label(term: str) -> str:
-    """What a figure calls a term of the cost."""
+    """The label of a cost term in figures."""
     if term == TRAINING_TERM:
         return "training job"
     if term in _WORDS:
@@ -37,7 +37,7 @@ def term_label(term: str) -> str:
 
 
 def cost_definition(objective: Objective) -> str:
-    """`4 per second of latency + 1 for a missed deadline + ...`: the terms with a weight above 0."""
+    """The cost in words, such as `4 per second of latency + 1 for a missed deadline + ...`.  Terms with weight 0 are left out."""
     terms = []
     for name, term in TERMS.items():
         weight = getattr(objective, term.weight)

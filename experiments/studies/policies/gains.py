@@ -1,4 +1,4 @@
-"""The first lines of a site's report: what its policy gains over doing without drlctl, and how far the simulator was off."""
+"""The first lines of a site's report: its policy's gain over never or always offloading, and the simulator's error."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from drlctl.experiments.results.difference import TOO_FEW
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 RIVALS = {"the device alone": ("device-only",), "always offloading": ("edge-only", "cloud-only")}
-"""Of several policies, the cheapest one counts."""
+"""Baseline -> the policies that stand for it.  If there are several, the cheapest one counts."""
 
 
 def describe_gains(summary: Summary) -> list[str]:

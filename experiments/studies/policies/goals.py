@@ -30,11 +30,11 @@ class GoalRow(msgspec.Struct, frozen=True):
 
     changed: str
     factor: float
-    """On that goal; 0 if it is left out."""
+    """The factor by which the changed goal is multiplied; 0 if that goal is left out."""
     latency_s: float
     in_time: float
     states: dict[GoalName, dict[GoalState, int]]
-    """The numbers of simulated devices."""
+    """Goal -> state -> the number of simulated devices in that state."""
 
 
 def check_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, progress: Progress) -> list[GoalRow]:

@@ -100,7 +100,7 @@ def _conditions(summary: Summary) -> list[str]:
 
 
 def _findings(summary: Summary) -> list[str]:
-    """The lines below it."""
+    """The lines below the table in the terminal."""
     conclusions = conclude(summary)
     num_more = len(conclusions.losses) - MAX_LOSSES
     return [

@@ -1,7 +1,7 @@
 """Policies on hundreds of simulated episodes, without nodes.
 
-All policies of a comparison run in the same simulator, because the mean costs of the two can differ by about a percent.  It is the
-compiled one if that can run them all, and otherwise the event-driven one, which takes a tenth of a second for each episode.
+All policies of a comparison run in the same simulator, because the mean costs in the two simulators can differ by about a percent.
+The compiled simulator is used if it can run all policies.  Otherwise the event-driven one is, which takes a tenth of a second per episode.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ FIRST_SEED = 700_000
 NUM_TOGETHER = 256
 """Episodes that the compiled simulator runs at the same time."""
 MOST_DEVICES_TOGETHER = 16_384
-"""The same for the devices of all those episodes, which limits the memory."""
+"""Limit on the total number of devices in the episodes that run at the same time.  It bounds the memory."""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
-"""The columns that are quantities of the same name (envs/objective.py)."""
+"""The result columns that are copied from the cost quantities of the same name (envs/objective.py)."""
 
 
 class Simulated(NamedTuple):
@@ -103,7 +103,7 @@ def simulate(
     """Run all policies in one simulator, on one episode per seed.  `scenario` comes from `for_evaluation`.
 
     `policies`: name -> the policy for each of its training seeds.  `event_driven`: use that simulator in any case.
-    `fallback` decides when a policy cannot.  Only the event-driven simulator has one, so all policies then run again in that one.
+    `fallback` decides when a policy cannot.  Only the event-driven simulator supports that, so all policies are then rerun in it.
     """
 
     def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy], Results]) -> Simulated:

@@ -121,7 +121,7 @@ def _has_job(arm: Results) -> bool:
 
 
 def _can_compare(arm: Results, reference: Results) -> bool:
-    """A training job has one result per episode, so a single episode cannot be divided for an interval."""
+    """Whether a difference can have an interval.  A training job has one result per episode, so it needs two common episodes."""
     return not _has_job(arm) or len({*arm.seeds} & {*reference.seeds}) > 1
 
 
@@ -188,7 +188,7 @@ def _comparison(
 
 
 def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
-    """Share of the common requests with the same decision, taus of the training job left out."""
+    """Share of the common requests with the same decision.  The taus of the training job are ignored."""
     theirs = {record.key: _candidate(record.decision) for record in right}
     return float(np.mean([_candidate(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
 

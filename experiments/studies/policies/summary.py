@@ -22,7 +22,7 @@ SCHEMA = 3
 CLAIRVOYANT = "clairvoyant"
 """Name of the bound that knows the future (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
 Simulator = Literal["compiled", "event-driven", "vectorised"]
-"""The last one is only in older runs."""
+"""The kinds of simulator.  `vectorised` occurs only in older runs."""
 
 
 class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +34,7 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
     variant: str
     exit: int
     fraction: float
-    """Of the requests that the policy decided."""
+    """The share of this kind among the policy's requests that have a decision."""
 
 
 class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +71,7 @@ class PolicySummary(Figures, frozen=True, kw_only=True):
     latency_parts_s: dict[str, float] = msgspec.field(default_factory=dict)
     """Mean of each part of the breakdown over answered requests."""
     decisions: tuple[DecisionShare, ...] = ()
-    """Most frequent first."""
+    """The share of each kind of decision, most frequent first."""
     host_steal_max: float | None = None
     """Largest steal time of an episode, as a share of this machine's processor time."""
     episodes_repeated: int = 0
@@ -109,7 +109,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     seeds: tuple[int, ...]
     requests_per_episode: int
-    """Of all devices."""
+    """Requests in an episode, summed over all devices."""
     num_devices: int = 1
     created_at: str
     versions: dict[str, str]
@@ -131,16 +131,16 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     reference: str | None
     """The policy against which the differences of the others are taken; None if it has no results."""
     policies: dict[str, PolicySummary]
-    """Cheapest first."""
+    """Policy name -> its results, cheapest first."""
     comparison: HeadToHead | None
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
     goals: tuple[GoalRow, ...] = ()
-    """Of a simulated run with goals."""
+    """The results of the check of goals.  Only a simulated run with goals has them."""
 
 
 def heuristics_among(names: Iterable[str], learned: str | None) -> list[str]:
-    """The names without the bound and the learned policy, also with a fixed tau as in `learned, tau 5`."""
+    """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its variants like `learned, tau 5`."""
     return [name for name in names if name.partition(", ")[0] not in (learned, CLAIRVOYANT)]
 
 

@@ -88,7 +88,7 @@ def _name(summary: Summary, name: str) -> Cell:
 
 
 def _cells(metric: Metric, summary: Summary) -> list[Cell]:
-    """A column in which all cells with the text of the best value are marked, unless all are equal."""
+    """The cells of a metric's column.  Those that show the best value are marked, unless all show the same."""
     policies = summary.policies.values()
     known = {value: metric.cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
     has_best = metric.better != "neither" and len(set(known.values())) > 1

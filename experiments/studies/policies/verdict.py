@@ -18,9 +18,9 @@ RIVALS = {
     "edgent": "",
     "dads": "",
 }
-"""Policy -> the title of the rows that begin with it."""
+"""Policy -> the title of the group of rows that it begins; empty if it continues the group above."""
 EXTENDED = "-extended"
-"""End of the names of published methods that choose among the same decisions as the learned policy."""
+"""Suffix in the names of published methods that choose among the same decisions as the learned policy."""
 VERDICTS = {"cheaper": "The agent loses", "unclear": "A tie", "dearer": "The agent wins"}
 """How a rule compares with the learned policy -> the verdict.  The worst for the learned policy comes first."""
 FAR_OFF_PERCENT = 10.0
@@ -28,7 +28,7 @@ FAR_OFF_PERCENT = 10.0
 
 
 def verdict_blocks(summary: Summary, live: Summary, in_time: float | None) -> list[Block]:
-    """At most 22 lines of 80 characters.
+    """The verdict as blocks of a report, in at most 22 lines of 80 characters.
 
     `summary` is simulated, with the learned policy as reference.  `live` has that policy and the best rule.  `in_time`: the goal, if any.
     """

@@ -34,7 +34,7 @@ class TrialFigures(Figures, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """On minus off over the same requests with 95 % intervals, as a share of off's value unless said otherwise."""
+    """The change from off to on over the same requests, with 95 % intervals.  Values are relative to off unless stated otherwise."""
 
     latency: Estimate
     """Geometric mean of on/off over the requests, minus 1."""

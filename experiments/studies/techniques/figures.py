@@ -1,4 +1,4 @@
-"""The changes by techniques: latency, accuracy, energy and bytes."""
+"""The figure of how each technique changes latency, accuracy, energy and bytes."""
 
 from __future__ import annotations
 

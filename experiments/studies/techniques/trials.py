@@ -28,7 +28,7 @@ REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83
 """Zipf exponent of repeated pictures.  Source: Breslau et al., INFOCOM 1999: 0.64 to 0.83 at web proxies."""
 SIMILAR_BITS = 24
-"""Of 256; calibrated on the digits for 5 % wrong answers from similar pictures."""
+"""Largest distance, in bits out of 256, at which the cache treats pictures as similar.  Calibrated on digits for 5 % wrong answers."""
 FRAMES_PER_PICTURE = 3.0
 """Consecutive requests for a popular picture, so that short episodes have repetitions too."""
 FRAMES_PER_SCENE = 6.0

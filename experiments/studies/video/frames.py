@@ -58,5 +58,5 @@ def _read_pictures(source: str) -> Generator[Image.Image]:
 
 
 def _find_numbers(file: Path) -> list[int]:
-    """They put 2.png before 10.png."""
+    """The numbers in a file's name, as a sort key that puts 2.png before 10.png."""
     return [int(digits) for digits in re.findall(r"\d{1,18}", file.stem)]

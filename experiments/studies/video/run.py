@@ -1,4 +1,4 @@
-"""`drlctl study video` as a function: send every frame in every view to live nodes, and compare the settings."""
+"""The video study: send every frame to live nodes in every view (a model at a resolution), and compare the settings."""
 
 from __future__ import annotations
 

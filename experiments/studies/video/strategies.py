@@ -12,11 +12,11 @@ from drlctl.runtime.inference.boxes import match_objects
 
 CostName = Literal["energy", "bytes", "compute"]
 INTERVALS = (1, 2, 3, 5, 10)
-"""A setting analyses one frame in so many."""
+"""The frame intervals to compare.  A setting with interval n analyses every n-th frame."""
 WINDOW_FRAMES = 100
-"""Retuning chooses a setting for so many frames."""
+"""Length of a window in frames.  Retuning chooses one setting per window."""
 TRIAL_FRAMES = 10
-"""It tries its candidates on so many frames at the start of each window."""
+"""Number of frames at the start of each window on which retuning tries its candidates."""
 NUM_CANDIDATES = 3
 
 
@@ -27,7 +27,7 @@ class FrameCost(msgspec.Struct, frozen=True):
     """Modelled energy of the device."""
     uplink_bytes: float
     compute_s: float
-    """All tiers together."""
+    """Computing time, summed over all tiers."""
 
 
 class Analysis(NamedTuple):
@@ -62,7 +62,7 @@ class StrategyRow(msgspec.Struct, frozen=True, kw_only=True):
     holds: bool
     """Whether the accuracy reaches the target."""
     cost: FrameCost
-    """Mean over the camera's frames, with the trials of settings."""
+    """Mean cost per frame of the camera, including the trials of candidate settings."""
 
 
 class CameraTuner:

@@ -34,7 +34,7 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def num_bytes(self) -> int:
-        """Size of both."""
+        """Total size of the digest and the sketch."""
         return len(self.digest) + len(self.sketch or b"")
 
 

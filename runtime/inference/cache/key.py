@@ -18,7 +18,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     tenant: str
     model: str
     version: str
-    """`Manifest.version`."""
+    """The model's version, the hash in `Manifest.version`."""
     variant: str
     exit: int
     stage: int = 0
@@ -28,9 +28,9 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     codec: str = IDENTITY
     """Lossy codec through which tensors pass after this cut; else identity."""
     lossy_cuts: tuple[int, ...] = ()
-    """Cuts at which they pass through it."""
+    """The cuts at which tensors pass through the lossy codec."""
     wants_objects: WantsObjects = False
-    """As in Submit."""
+    """Whether the request wants a detector's objects in place of its tensors. `all` keeps the duplicates."""
 
     def __post_init__(self) -> None:
         if self.exit < 0 or self.stage < 0:

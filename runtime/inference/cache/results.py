@@ -31,7 +31,7 @@ from drlctl.runtime.messages.common import Count, Positive
 ENTRY_OVERHEAD_BYTES = 2048
 """Size of the Python objects of one entry. A test checks it against tracemalloc."""
 TENSOR_OVERHEAD_BYTES = 256
-"""The same for each further tensor of an answer."""
+"""Size of the Python objects of each tensor of an answer."""
 SKETCH_ROOM = 4
 """Largest size of an index, relative to its sketches."""
 
@@ -69,7 +69,7 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
     """An answer from the cache."""
 
     tensors: tuple[np.ndarray, ...]
-    """Read-only."""
+    """The tensors of the answer, which are read-only."""
     kind: Literal["exact", "similar"]
 
 

@@ -13,7 +13,7 @@ from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 ORIGIN = "training job"
-"""Of the names of the classes, in the description of a model."""
+"""The origin that a fitted model's description gives for its class names."""
 
 
 def check_fittable(spec: ModelSpec) -> None:

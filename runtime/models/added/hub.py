@@ -85,7 +85,7 @@ def download(repository: str, file: str, revision: str | None = None) -> Path:
 def network(folder: str, is_pooled: bool = False) -> Any:
     """The trained network of transformers or timm in a folder, in float32 and evaluation mode.
 
-    `is_pooled`: it returns only the tokens' vectors, because `pooler_output` looks like the sentence embedding, but is none.
+    `is_pooled`: the network returns only the tokens' vectors, because `pooler_output` looks like the sentence embedding, but is not.
     Raises InvalidModel and MissingExtra.
     """
     config = _loadable_config(Path(folder), folder)
@@ -99,7 +99,7 @@ def network(folder: str, is_pooled: bool = False) -> Any:
 
 
 def _listing(repository: str, revision: str | None, target: str) -> tuple[set[str], str | None]:
-    """The names of a repository's files, and the revision from which to take them.  Without a connection, those in the cache."""
+    """The names of a repository's files, and the revision from which to take them.  Without a connection, it lists the cached files."""
     try:
         with _hub(target) as hub:
             return {file.rfilename for file in hub.model_info(repository, revision=revision).siblings}, revision

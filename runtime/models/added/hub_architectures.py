@@ -18,7 +18,7 @@ from drlctl.runtime.models.added.published import read_config
 _FETCHES = re.compile(
     r'"(auto_map|quantization_config|\w*_implementation\w*|\w*backbone\w*|\w*timm\w*|model_args|\w*path)": (?!null|false|"")'
 )
-"""Keys of a configuration that can make transformers load something, with a value."""
+"""Matches configuration keys that can make transformers load files or code, unless their value is null, false or empty."""
 
 
 def architecture_of(folder: Path) -> tuple[str, dict[str, Any]]:

@@ -17,7 +17,7 @@ from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
 def with_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
-    """A network's specification with what `add` and `build` treat alike: name, variants, data and weights.
+    """Apply the options that `add` and `build` share to a network's specification: name, variants, data and weights.
 
     Raises InvalidDataset, InvalidModel and InvalidConfig.
     """

@@ -39,7 +39,7 @@ _FAMILIES = {
 def module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
     """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of a picture's size.
 
-    Raises InvalidConfig if nothing says them, and InvalidDataset for arrays that messages cannot carry.
+    Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
         return [_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
@@ -53,7 +53,7 @@ def module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, pictu
 def typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
 
-    `length`: for those that are neither the first axis nor a picture's.  Raises InvalidModel and InvalidConfig.
+    `length`: for variable axes other than the first axis and those of a picture.  Raises InvalidModel and InvalidConfig.
     """
     names = [own.name for own in types]
     if unknown := [name for name in options.further_inputs if name not in names[1:]]:
@@ -84,7 +84,7 @@ def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
 
 
 def with_channels(own: TensorType, shape: Sequence[int]) -> TensorType:
-    """An input that shows on which axis a picture has its channels.  `shape`: that of --input, which says so if the file does not."""
+    """The input's type, with the number of channels filled in if only `shape`, from --input, shows that they come last."""
     declared = own.shape or (None,) * 4
     if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(msgspec.structs.replace(own, shape=tuple(shape))):
         return msgspec.structs.replace(own, shape=(*declared[:3], shape[3]))
@@ -100,7 +100,9 @@ def can_take_pictures(types: Sequence[TensorType]) -> bool:
 
 
 def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
-    """A picture for a network, uint8 [1, C, H, W], and whether the network fixes its size.  `size`: for one that does not.
+    """The specification of a network's picture, uint8 [1, C, H, W], and whether its size is fixed.
+
+    `size`: the size to use if it is not fixed.
 
     Raises InvalidConfig for a network that takes no pictures.
     """
@@ -119,7 +121,7 @@ def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple
 
 
 def assumed_pictures(known: Settings, channels: int) -> list[Source]:
-    """The preprocessing that is assumed where no source says it.  Only a classifier's or an embedding's pictures are cropped."""
+    """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's pictures are cropped."""
     if known.answer == BOXES:
         family = _FAMILIES.get(known.boxes or "", Settings())
     else:
@@ -137,7 +139,7 @@ def assumed_pictures(known: Settings, channels: int) -> list[Source]:
 
 
 def adapted_pictures(published: Settings, known: Settings) -> Source:
-    """The maker's settings that must follow another size or order of colours than the maker's own.  They come before the maker's."""
+    """The published settings that change if the size or the colour order differs from the maker's.  They override the maker's."""
     changes: dict[str, Any] = {}
     if published.size and published.resize and known.size and known.size != published.size:
         changes["resize"] = round(published.resize * min(known.size) / min(published.size))

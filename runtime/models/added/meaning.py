@@ -35,11 +35,11 @@ class TrialRun(NamedTuple):
     """A network's outputs for one example, and the facts from which their meaning is found."""
 
     outputs: Mapping[str, np.ndarray]
-    """For one example."""
+    """Name of an output -> its value for one example."""
     last_operators: Mapping[str, str]
     """Name of an output -> the last operator that changes its values.  For a PyTorch module, empty unless it returns a single number."""
     size: Size | None
-    """Of its pictures; None if its input is something else."""
+    """The size of the network's pictures; None if its input is something else."""
     has_labels: bool
     """Whether the data have labels."""
 
@@ -66,7 +66,7 @@ def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> 
 
 
 def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
-    """The kind of the answer; nothing if a source says it."""
+    """Infer the kind of the answer.  The result has no settings if another source already gives the kind."""
     if given.boxes and not given.answer:
         return Source(OPTION, Settings(answer=BOXES))
     if seen.has_labels:
@@ -216,7 +216,7 @@ def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
 
 
 def _index(name: str, seen: TrialRun) -> int:
-    """Raises InvalidInput for an output that does not exist."""
+    """The position of a named output.  Raises InvalidInput for an output that does not exist."""
     if name not in seen.outputs:
         raise InvalidInput(unknown_name("output", name, list(seen.outputs)))
     return list(seen.outputs).index(name)

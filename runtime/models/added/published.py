@@ -161,7 +161,7 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 }
 """Image processors whose steps are known -> their defaults.  Source: their classes in transformers 5.27."""
 _RESAMPLE = {0: "nearest", 1: "lanczos", 2: "bilinear", 3: "bicubic"}
-"""Source: `PIL.Image.Resampling`."""
+"""Number of a resampling filter -> its name.  Source: `PIL.Image.Resampling`."""
 _CONVNEXT_STRETCHES = 384
 """From this size on, ConvNextImageProcessor does not crop."""
 
@@ -217,7 +217,7 @@ def _geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
 
 
 def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
-    """`square`: whether a single number means both sides, or the shorter one."""
+    """Convert to a `_Size`.  `square`: whether a single number means both sides; otherwise it is the shorter side."""
     if isinstance(size, int):
         if square:
             return _Size(size, size)
@@ -319,7 +319,7 @@ def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
 
 
 class _Pretrained(Struct, frozen=True):
-    """The defaults are those of `timm.models.PretrainedCfg`."""
+    """The `pretrained_cfg` of a timm model, with the defaults of `timm.models.PretrainedCfg`."""
 
     input_size: tuple[Channels, Side, Side] = (3, 224, 224)
     interpolation: str = "bicubic"
@@ -337,7 +337,7 @@ class _Timm(Struct, frozen=True):
 
 
 def _timm(config: _Timm) -> list[Source]:
-    """Source: `timm.data.transforms_factory.transforms_imagenet_eval`."""
+    """The settings in a configuration of timm.  Source: `timm.data.transforms_factory.transforms_imagenet_eval`."""
     given = config.pretrained_cfg
     size = given.input_size[1:]
     if given.crop_mode == "squash" and given.crop_pct == 1:
@@ -378,7 +378,7 @@ _NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)
 
 
 def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
-    """The names under the usual keys.  These keys are no standard, so other content is only a warning."""
+    """The class names under the usual keys.  These keys are not standardised, so unreadable content causes only a warning."""
     for key in filter(_NAMES_KEY.fullmatch, metadata):
         try:
             return [Source("the metadata", Settings(classes=_names(_parse_names(metadata[key].strip()))))]
@@ -406,7 +406,10 @@ def select_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
 
 
 def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
-    """Source: `LetterBox`, `classify_transforms` and the defaults for predictions in ultralytics 8.4."""
+    """The settings in the metadata of an Ultralytics file; empty for other files.
+
+    Source: `LetterBox`, `classify_transforms` and the defaults for predictions in ultralytics 8.4.
+    """
     if not select_metadata(metadata):
         return []
 

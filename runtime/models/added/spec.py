@@ -77,7 +77,7 @@ class _Network(NamedTuple):
 
 
 class _Data(NamedTuple):
-    """A user's examples.  At most one of the last three is set."""
+    """A user's examples.  At most one of `arrays`, `sounds` and `has_pictures` is set."""
 
     source: str
     arrays: Arrays | None
@@ -294,7 +294,7 @@ def _for_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path],
 
 
 def _typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
-    """The specification with the tensors of a typical request, and a random one."""
+    """The specification with the input shapes of a typical request, and a random request of these shapes."""
     spec = replace(
         spec,
         input=inputs[0],
@@ -368,7 +368,7 @@ def _with_meaning(
 
 
 def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], TrialRun]:
-    """The types of the network's outputs, and its trial run.  Of exits, only the last one counts."""
+    """The types of the network's outputs, and its trial run.  For a network with exits, the trial run has only the last exit."""
     inputs = OwnInputs(spec).convert(example)
     if network.model is None:
         outputs, last = _torch().try_module(spec, inputs)
@@ -417,12 +417,12 @@ def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], see
 
 
 def _are_names(classes: Sequence[str] | None) -> bool:
-    """Whether classes have more than the numbers that converters write if they know no names."""
+    """Whether the classes have real names, and not only the numbers that converters write when they know no names."""
     return not all(map(str.isdecimal, classes or ()))
 
 
 def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
-    """The specification with an int8 variant if that is likely to pay, or else with a note why it has none."""
+    """The specification with an int8 variant if that is likely to save time, or else with a note that says why it has none."""
     if network.model is None:
         num_convolutions = _torch().count_convolutions(spec)
     elif precision := onnx_file.precision(network.model):

@@ -72,7 +72,7 @@ class Original(NamedTuple):
     forms: dict[str, Exported]
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
-    """See `converter`."""
+    """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
 
     def answer(self, inputs: Tensors) -> list[np.ndarray]:
         """The untouched model's outputs for the tensors of a request."""
@@ -116,7 +116,7 @@ def write_model(
 
 
 def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts: Sequence[int] = ()) -> StagedGraph:
-    """Fit the exits that the user has ordered, unless they were trained with the network.  Raises InvalidConfig and InvalidModel."""
+    """Fit the exits that the user asked for, unless they were trained with the network.  Raises InvalidConfig and InvalidModel."""
     if not spec.num_exits or len(graph.exit_ends) > 1:
         return graph
     fitter = ExitFitter(graph, spec.reading, converter(spec))
@@ -125,7 +125,7 @@ def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts
 
 
 def _add_paying_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[StagedGraph, dict[str, Examples]] | None:
-    """Give the exact variant the exits that pay.  Returns its graph and the larger sample that this took; None if none pays."""
+    """Add the worthwhile exits to the exact variant.  Returns its graph and the larger sample that was read; None if no exit is added."""
     _, splits = examples_of(spec, EXIT_SIZES)
     try:
         if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
@@ -145,7 +145,11 @@ def _add_paying_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVari
 def _test_lossy_choices(
     spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], tested: Examples | None, directory: Path, progress: Progress
 ) -> None:
-    """An added model keeps too few examples for a bound of each class, so its data are read again.  `tested`: those that exits left."""
+    """Test the lossy choices, and write the evidence.
+
+    An added model keeps too few examples for a bound on each class, so its data are read again.  `tested`: the test examples, if they
+    were already read for fitting exits.
+    """
     if tested is None:
         seen = calibration_inputs(splits["train"])
     else:
@@ -208,7 +212,7 @@ def _check_classes(spec: ModelSpec, classes: Sequence[str], num_outputs: int, sp
 
 
 def _checked_variants(spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path) -> CheckedVariants:
-    """The model's variants, of which none is written yet.  Raises InvalidModel for a network with a hidden state."""
+    """An empty set of variants, with the cases that will check them.  Raises InvalidModel for a network with a hidden state."""
     model = original.forms[DENSE].model
     cases = _cases(spec, original, examples)
     if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
@@ -331,7 +335,7 @@ def _with_other_shapes(spec: ModelSpec, original: Original, request: Tensors) ->
 def _with_answers(
     spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
 ) -> tuple[Manifest, dict[str, Examples]]:
-    """The manifest with warnings about the untouched model's answers, and the examples, which get these as labels if they have none."""
+    """The manifest with warnings about the untouched model's answers, and the examples.  Unlabelled ones get these answers as labels."""
     kind = kind_of(manifest)
     splits = dict(splits)
 

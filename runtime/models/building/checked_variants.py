@@ -35,17 +35,17 @@ class CheckedVariants:
     """The variants of one model in its directory."""
 
     manifest: Manifest
-    """That of the model, without variants."""
+    """The model's manifest, without variants."""
     directory: Path
     inputs: tuple[TensorSpec, ...]
     """The tensors of a typical request."""
     cases: Sequence[Case]
-    """What is compared; none if the model is random."""
+    """The requests and expected answers that variants are compared with; empty if the model's answers are random."""
     tolerance: float
     """Largest relative difference of the exact variant."""
     written: dict[str, WrittenVariant] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    """What is missing, and why."""
+    """Notes for the user on the cuts, exits, variants or batching that the model has or lacks, and why."""
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
         """Write the exact variant, and return its graph without the cuts that change the answer.
@@ -67,7 +67,7 @@ class CheckedVariants:
         return graph
 
     def replace_exact(self, graph: StagedGraph, before: StagedGraph) -> None:
-        """Write the exact variant again with further exits.  If that raises, it has the graph `before`."""
+        """Write the exact variant again with further exits.  On an error, restore the graph `before` and raise the error."""
         try:
             differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
             self._require_faithful(largest(list(differences.values())))

@@ -33,14 +33,14 @@ from drlctl.runtime.models.spec.zoo import ModelSpec
 
 MAX_MODELS = 4
 _FIRST_OPSET, _ANTIALIAS_OPSET = 11, 18
-"""Of ONNX: from the first on, Resize and Clip have today's inputs."""
+"""ONNX opsets.  From the first on, Resize and Clip have their present inputs.  From the second on, Resize can antialias."""
 
 
 def write_task(name: str, folders: Sequence[Path], spec: ModelSpec | None, max_accuracy_loss: float, directory: Path) -> None:
     """Write the task of these models, the smallest first, into an empty directory, and measure all on the examples of the last.
 
-    `spec`: that of the last model, if it has one.
-    The task has every variant that one of them has.  A model without that variant takes part with its full one.
+    `spec`: the specification of the last model, if it has one.
+    The task has every variant that any of the models has.  A model without that variant takes part with its full one.
     Raises InvalidModel for models that do not fit together, and like `examples_of`.
     """
     models = [load_manifest(folder) for folder in folders]
@@ -73,7 +73,10 @@ def write_task(name: str, folders: Sequence[Path], spec: ModelSpec | None, max_a
 
 
 def _examples(folder: Path, spec: ModelSpec | None) -> dict[str, Examples]:
-    """An added model keeps few examples, on which two models hardly differ by more than chance.  So its data are read again."""
+    """The examples on which the models are compared.
+
+    An added model keeps too few examples to tell two models apart, so its labelled folder is read again.
+    """
     if spec is not None and spec.is_untouched and spec.has_labels and Path(spec.dataset or "").is_dir():
         _, parts = examples_of(spec, dict.fromkeys(SIZES, MAX_SAMPLE))
         return {split: parts[split] for split in SPLITS}
@@ -146,7 +149,7 @@ def _embed_weights(model: onnx.ModelProto, weights: dict[str, np.ndarray]) -> No
 
 
 class _Steps:
-    """A chain of new operators in a graph.  `name`: the tensor with which it ends."""
+    """A chain of new operators in a graph.  `name`: the tensor at the end of the chain."""
 
     def __init__(self, graph: onnx.GraphProto, name: str, position: int) -> None:
         self._graph = graph

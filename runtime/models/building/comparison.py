@@ -42,7 +42,10 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
 def _routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
 ) -> Iterator[tuple[int, Deviation]]:
-    """The last cut of each way to an exit, and the difference of its answer.  A pair is left out if its first cut alone does harm."""
+    """For each way to split the path to an exit: its last cut, and the difference of its answer.
+
+    A pair of cuts is left out if its first cut alone changes the answer.
+    """
     end = engine.manifest.exit_ends[exit]
 
     def through(*cuts: int) -> Deviation:

@@ -12,7 +12,7 @@ from drlctl.runtime.models.spec.settings import ASSUMED
 NEAR_CHANCE = 0.2
 """An accuracy is near chance if it has gained less than this share of the way from chance to 100 %."""
 MIN_SCORES = 20
-"""So many logits are hardly ever all between 0 and 1."""
+"""Fewest scores for a warning that they may be probabilities.  This many logits are hardly ever all between 0 and 1."""
 
 
 def doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) -> list[str]:

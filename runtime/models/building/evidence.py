@@ -45,15 +45,15 @@ CONFIDENCE = 0.95
 MIN_PER_CLASS = 10
 """Fewer examples of a class are not enough evidence.  Ten unchanged answers give a bound of 26 %, and 299 one of 1 %."""
 MAX_PER_CLASS = 600
-"""So many unchanged answers give a bound of 0.5 %."""
+"""Most examples that are tested for a class.  This many unchanged answers give a bound of 0.5 %."""
 NUM_WITHOUT_BOUND = 30
 """If there is not enough evidence, only so many examples are tested, for a first impression."""
 NUM_FOR_ESTIMATE = 100
-"""Examples that test a codec which the build has not tested."""
+"""Number of examples for testing a codec that the build has not tested."""
 TENSOR_CODECS = ("fp16", "int8")
-"""They are tested on the full model, at all cuts at once.  A request passes at most two."""
+"""Lossy codecs of tensors.  They are tested on the full model, at all cuts at once, although a request passes at most two."""
 COPY_DISTANCE = 0.1
-"""Inputs whose Euclidean distance is a smaller share of their length are copies, if their answers have the same classes."""
+"""Two inputs are copies if their Euclidean distance is below this share of their norm, and their answers have the same classes."""
 DARK_LEVELS = 48
 """Grey levels that are added to a picture before it is compared, so that a sensor's noise in the dark is no difference."""
 SKETCH_SIDE = 16
@@ -66,7 +66,7 @@ class _Example(NamedTuple):
 
     sketch: np.ndarray
     summary: np.ndarray
-    """Of the exact answer."""
+    """The summary of the exact answer."""
     classes: frozenset[int]
 
 
@@ -146,7 +146,7 @@ def bound_share(num_changed: int, num_examples: int) -> float:
 def _bound_worst_class(manifest: Manifest, trials: Sequence[_Trial]) -> tuple[float, str]:
     """The largest bound of a class, and its counts.
 
-    It needs no correction for the number of classes, because it is too low only if that of the truly worst class is.
+    It needs no correction for the number of classes, because it is too low only if the bound of the truly worst class is too low.
     """
     totals = Counter(number for trial in trials for number in trial.classes)
     changed = Counter(number for trial in trials if trial.is_changed for number in trial.classes)
@@ -190,7 +190,7 @@ def _choose_distinct(engine: Engine, examples: Examples, seen: Sequence[Tensors]
 
 
 def _limit_per_class(distinct: dict[int, frozenset[int]], most: int) -> list[int]:
-    """The examples that are among the first `most` with their classes.  More would take time, and the rarest class limits the bound."""
+    """The first `most` examples for each set of classes.  More would take time, and the rarest class limits the bound."""
     taken = Counter[frozenset[int]]()
     chosen = []
     for index, classes in distinct.items():
@@ -201,7 +201,7 @@ def _limit_per_class(distinct: dict[int, frozenset[int]], most: int) -> list[int
 
 
 def _inspect(engine: Engine, inputs: Tensors) -> _Example:
-    """The sketch of a picture hardly depends on its brightness."""
+    """The sketch, exact answer and classes of an input.  The sketch of a picture hardly depends on its brightness."""
     if engine.manifest.pictures is not None:
         values = block_means(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + DARK_LEVELS
         values /= values.mean()
@@ -240,7 +240,7 @@ def _answer_exactly(engine: Engine, inputs: Tensors) -> Tensors:
 
 
 def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples, index: int) -> list[_Trial]:
-    """A choice that fails on an example has changed its answer."""
+    """The result of each choice on one example.  A choice that fails on the example counts as changing its answer."""
     manifest = engine.manifest
     kind = kind_of(manifest)
     inputs = examples.inputs(index)

@@ -32,11 +32,11 @@ from drlctl.runtime.models.graph.trial import trial_session
 
 MAX_FITTED = 1000
 LEAST_SAVING, EXIT_COST = 0.15, 0.05
-"""Exits pay if they save this share of the operations.  A second one must save this much more."""
+"""Exits are kept if they save LEAST_SAVING of the operations.  A second exit must save EXIT_COST more."""
 DECAY, NUM_STEPS = 3e-3, 60
 """The weight of the squared norm in the loss, and the steps of L-BFGS."""
 UNSEEN_LOGIT = -30.0
-"""Of a class that the network has given to no example."""
+"""The logit of a class that the network has predicted for no example."""
 
 
 class _Head(NamedTuple):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.examples import Examples
 
 AGREEMENT = "its accuracies are agreement with the trained network, because the model's data have classes that the training job lacked"
-"""The note of a model whose examples are `labelled_by` its network."""
+"""The note of a model whose examples were labelled by its own network."""
 
 
 def renumbered(splits: Mapping[str, Examples], old: Sequence[str], new: Sequence[str]) -> dict[str, Examples] | None:

@@ -84,7 +84,7 @@ def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:
 
 
 def _with_fitted_labels(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
-    """The examples of a data set with these `classes`, labelled with those of the training job.  A note says if its network did that."""
+    """Relabel the examples from the data set's `classes` to the training job's.  A note says so if the network gave the labels."""
     if not spec.has_labels:
         return spec, splits
     if (same := renumbered(splits, classes, spec.fitted_classes)) is not None:

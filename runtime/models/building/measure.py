@@ -43,7 +43,7 @@ def evaluate(engine: Engine, examples: Examples) -> dict[str, ExitResults]:
 
 
 def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitResults:
-    """Only logits of classes have an entropy; for other answers it is 0."""
+    """The correctness and entropy of each exit's answers.  Only logits of classes have an entropy; for other answers it is 0."""
     ends = engine.manifest.exit_ends
     kind = kind_of(engine.manifest)
     reading = engine.manifest.reading
@@ -116,7 +116,10 @@ def _fastest_s(work: Callable[[], object]) -> float:
 
 
 def _parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
-    """`VariantInfo.parameters` of a user's network: small tensors without a batch axis, or of integers.  Texts become empty ones."""
+    """The values of sizes and settings at the cuts of a user's network, for `VariantInfo.parameters`.
+
+    These are small tensors that have no batch axis, or that hold integers.  Texts are recorded as empty.
+    """
     manifest = engine.manifest
     found: dict[str, tuple[int | float, ...]] = {}
     for cut, tensors in enumerate(engine.tensors_at_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()):

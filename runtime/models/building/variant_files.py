@@ -56,7 +56,7 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
 
 
 def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> WrittenVariant:
-    """Write a model as it is, as one stage whose head passes its outputs on.  `inputs`, `outputs`: those of a typical request."""
+    """Write an uncut model as one stage whose head passes its outputs on.  `inputs`, `outputs`: the tensors of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
     whole = write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
     head = write_graph(passing(outputs), directory, f"{name}/head.onnx", any_batch=False)

@@ -98,7 +98,10 @@ def has_dtype(array: np.ndarray, own: TensorType) -> bool:
 
 
 def _examples_of(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:
-    """An array [N, ...] whose rows are tensors of the input, or rows of its batch, or an array that is one such tensor -> [N, ...]."""
+    """Reshape an array to [N, ...], with one tensor of the input for each example.
+
+    The array's rows may be such tensors, with or without their batch axis.  Or the whole array may be one such tensor.
+    """
     if not has_dtype(array, own):
         dtype = "str" if own.dtype == TEXT else own.dtype
         raise InvalidDataset(f"the input {own.name!r} must be {dtype}, and {source} has {array.dtype}; save it as array.astype({dtype!r})")

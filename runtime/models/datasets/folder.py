@@ -103,7 +103,7 @@ def _find_parts(path: Path) -> dict[Path, str]:
 
 
 def _match_parts(path: Path) -> dict[Path, str]:
-    """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, as beside `bus`."""
+    """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, like `bus`."""
     parts = {child: part for name, part in PART_NAMES.items() for child in visible(path, "*/") if child.name.lower() == name}
     if any(_walk_folders(child) for child, part in parts.items() if part == "train"):
         return parts

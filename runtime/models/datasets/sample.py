@@ -32,13 +32,13 @@ SHARES = {"train": 7, "validation": 1, "test": 2}
 MAX_HELD = 2000
 """Largest number of pictures for the validation or test of a trained network.  The standard error of an accuracy is then about 1 point."""
 MAX_STORED_BYTES = 100 << 20
-"""Limit for the files of a part that are kept with the model, if they are more than MIN_STORED."""
+"""Limit for the size of a part's files that are kept with the model.  At least MIN_STORED files are kept."""
 MIN_STORED = 20
 NO_LABEL = -1
 NUM_RANDOM_EXAMPLES = 64
 MIN_RANDOM_EXAMPLES = 4
 MAX_RANDOM_BYTES = 16 << 20
-"""Limit for the random inputs of a part, if they are more than MIN_RANDOM_EXAMPLES."""
+"""Limit for the size of a part's random inputs.  At least MIN_RANDOM_EXAMPLES are drawn."""
 
 
 def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
@@ -138,7 +138,7 @@ def _drawn(examples: list[T], rng: np.random.Generator) -> list[T]:
 
 
 def output_of_folders(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
-    """For the folder of each class, the index of the network's output: that with its name, or else its name as a number.
+    """For each class folder, the index of the network's output with the same name, or else the folder's name as a number.
 
     Raises InvalidDataset for a folder that matches no output, or several.
     """
@@ -159,7 +159,7 @@ def output_of_folders(folders: Sequence[str], outputs: Sequence[str]) -> list[in
 
 
 def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
-    """`as_files`: keep the files, which requests send and which need less memory.  Else they are decoded once."""
+    """Read pictures or sounds.  `as_files`: keep pictures as files, which requests send and which need less memory; else decode them."""
     files, labels = zip(*pictures, strict=True)
     if spec.sampling_rate_hz:
         samples = (read_samples(file, spec.sampling_rate_hz) for file in files)

@@ -11,7 +11,7 @@ from drlctl.runtime.errors import InvalidDataset
 TEST_FRACTION = 0.2
 """Share of all pictures that is used for testing, if a data set has no such part."""
 VALIDATION_FRACTION = 0.1
-"""The same for the validation, of the remaining pictures."""
+"""Share of the remaining pictures that is used for validation, if a data set has no such part."""
 
 
 def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples]:

@@ -28,7 +28,7 @@ class Backbone(msgspec.Struct, frozen=True, kw_only=True):
 
     nodes: tuple[onnx.NodeProto, ...]
     born: dict[str, int]
-    """Tensor -> first position at which it exists; 0 for inputs of the graph.  Masks are missing, because they are never sent."""
+    """Tensor -> first position at which it exists; 0 for inputs of the graph.  Masks are left out, because they are never sent."""
     gone: dict[str, int]
     """Tensor -> first position at which it is no longer needed."""
     branches: tuple[int, ...]
@@ -70,7 +70,7 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
 
 
 def mark_as_one_answer(graph: onnx.GraphProto) -> None:
-    """Note in a graph that its outputs are no exits."""
+    """Mark a graph's outputs as the parts of one answer, so that they are not taken for exits."""
     graph.metadata_props.add(key=ANSWER_KEY, value="tensors")
 
 
@@ -110,7 +110,7 @@ def _layout(
 
 
 def _branch(nodes: Sequence[onnx.NodeProto], deepest: set[int], born: dict[str, int], outputs: Sequence[str]) -> Branch:
-    """Where an early exit leaves the backbone, whose nodes are `deepest`."""
+    """The position at which an early exit leaves the backbone, and the tensors that it takes.  `deepest`: the backbone's node indices."""
     head = [nodes[index] for index in _needed_by(nodes, outputs) - deepest]
     taken = {name for node in head for name in read_by(node) if name in born} or set(outputs)
     return max(born[name] for name in taken), taken

@@ -14,7 +14,7 @@ def values_of(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
 
 
 def shapes_of(graph: onnx.GraphProto) -> dict[str, tuple[int, ...]]:
-    """Name -> shape of these tensors and of the weights.  Variable lengths are 0."""
+    """Name -> shape of the inputs, the outputs, the typed inner tensors and the weights.  Variable lengths are 0."""
     shapes = {name: tuple(max(0, axis.dim_value) for axis in value.type.tensor_type.shape.dim) for name, value in values_of(graph).items()}
     return shapes | {weight.name: tuple(weight.dims) for weight in graph.initializer}
 

@@ -39,7 +39,7 @@ _ACROSS_ROWS = frozenset({
 def for_batches(
     segment: onnx.ModelProto, typical: Sequence[TensorSpec], ranks: Mapping[str, int], weights: Weights = NO_WEIGHTS
 ) -> tuple[onnx.ModelProto, str]:
-    """The segment for batches of any size and "", or the segment as it is and the reason why nodes must run its rows one at a time.
+    """(the segment with a variable batch size, ""), or (the unchanged segment, the reason why its rows must run one at a time).
 
     `typical`: the inputs of one request.  `ranks`: name of a tensor -> its number of axes.
     """
@@ -66,7 +66,7 @@ def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
 
 
 def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto], ranks: Mapping[str, int]) -> bool:
-    """Also True without axes, which means all, and for axes that are not known."""
+    """Whether a Reduce operator may reduce the batch axis.  Also True if it has no axes, which means all, or unknown ones."""
     axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
     if len(node.input) > 1 and node.input[1] in constants:
         axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()

@@ -88,7 +88,7 @@ class CutPoint(msgspec.Struct, frozen=True, kw_only=True):
     """Number of backbone nodes before it."""
     tensors: tuple[str, ...]
     specs: tuple[TensorSpec, ...]
-    """Shape and dtype of each."""
+    """Shape and dtype of each tensor."""
     num_bytes: int
     """Sum of the tensors' sizes."""
     flops: int
@@ -236,7 +236,7 @@ def _infinite(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[n
 
 
 def spread(fractions: Sequence[float], count: int) -> list[int]:
-    """Rising indices of the `count` places that are closest to equal shares of the FLOPs.  `fractions`: the share before each place.
+    """Rising indices of the `count` places that divide the FLOPs most evenly.  `fractions`: the share of the FLOPs before each place.
 
     Raises InvalidConfig if there are fewer places.
     """

@@ -28,7 +28,7 @@ _KEEPS_LARGE = frozenset((
 
 
 def recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], outputs: Collection[str]) -> set[str]:
-    """The masks that each segment can compute again, because this needs no layer.
+    """The masks that each segment can compute again, because no layer with weights is needed for them.
 
     They are boolean tensors, products and sums of the graph's inputs with masking constants, and what is computed from these alone.
     `nodes`: all that depend on an input, in their order.  `outputs`: those of the graph, which are never masks.

@@ -44,7 +44,7 @@ def stage_like(model: onnx.ModelProto, reference: StagedGraph) -> StagedGraph:
 
 
 class _SmallestTensors:
-    """Finds the smallest tensor of a further chain, whose inner tensors are not among the `matched` ones."""
+    """Finds the smallest tensor in a variant's extra chain of operators.  The chain's inner tensors are those not in `matched`."""
 
     def __init__(self, model: onnx.ModelProto, nodes: Nodes, matched: set[str]) -> None:
         typed = onnx.shape_inference.infer_shapes(model, strict_mode=True).graph
@@ -72,7 +72,7 @@ def _match(reference: StagedGraph, other: onnx.GraphProto, ours: Nodes, theirs: 
 
 
 def _correspondence(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int, stop: int) -> dict[str, str] | None:
-    """Extend `names` from the inputs to all tensors, if nodes [start, stop) of the other graph are the extra chain."""
+    """Extend the tensor mapping `names` to all tensors, with nodes [start, stop) of `theirs` as the extra chain; None on a mismatch."""
     known = set(names.values())
     for index, node in enumerate(ours):
         if index == start and stop > start:

@@ -37,7 +37,7 @@ MIN_IR_VERSION = 7
 MAX_BYTES = 2**31 - 1
 """Limit of protobuf."""
 _NOT_TWICE = ["MatMulAddFusion"]
-"""Optimisations of ONNX Runtime that fail on a graph with their results, because they would add tensors with the same names."""
+"""Optimisations of ONNX Runtime that fail if they run twice on a graph, because they would add tensors with the same names."""
 _WEIGHTS = (TensorProto.FLOAT, TensorProto.FLOAT16, TensorProto.DOUBLE, TensorProto.INT8, TensorProto.UINT8)
 _KEEPS_VALUES = frozenset({"Cast", "DequantizeLinear", "Flatten", "Identity", "QuantizeLinear", "Reshape", "Squeeze", "Unsqueeze"})
 """Operators that change only the shape or the precision of their input."""
@@ -91,7 +91,7 @@ def _tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
 
 
 def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
-    """Move a tensor's values into it.  Its file must be in the model's folder or, as in the hub's cache, in that of the link's target."""
+    """Load a tensor's external data.  The file must be in the model's folder or, as in the hub's cache, in that of the link's target."""
     place = external_data_helper.ExternalDataInfo(tensor)
     path = (model_path.parent / place.location).resolve()
     if not any(path.is_relative_to(folder) for folder in (model_path.parent.resolve(), model_path.resolve().parent)):
@@ -266,7 +266,7 @@ def _sort(graph: onnx.GraphProto) -> None:
 
 
 def _modern(model: onnx.ModelProto) -> onnx.ModelProto:
-    """The model with at least MIN_OPSET, or as it is if it cannot be converted.  It can then still be cut."""
+    """The model converted to at least MIN_OPSET.  If that fails, it is returned unchanged, and can still be cut."""
     version = next((each.version for each in model.opset_import if each.domain in {"", "ai.onnx"}), MIN_OPSET)
     if version >= MIN_OPSET:
         return model

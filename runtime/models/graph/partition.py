@@ -36,7 +36,7 @@ def stage(
 def find_stages(
     model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
 ) -> tuple[tuple[CutPoint, ...], tuple[CutPoint, ...]]:
-    """All possible cuts, and the chosen ones.  Arguments and errors as for `stage`."""
+    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic.  Arguments and errors as for `stage`."""
     candidates = find_cuts(model.graph)
     if examples:
         candidates = finite_cuts(model, candidates, examples)

@@ -30,7 +30,7 @@ STEPS = {
 def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.ModelProto, int]:
     """The graph from the tokens' vectors and one of the network's inputs to the embedding, and the index of that input.
 
-    It is the mask.  Without one it is the first input, and all its tokens count.
+    That input is the attention mask.  Without a mask it is the first input, and all its tokens count.
     """
     mode, *normalise = pooling
     index = 0
@@ -68,7 +68,7 @@ def append_pooling(graph: onnx.GraphProto, pooling: Sequence[str]) -> None:
 
 
 def pool_answers(network: Untouched, pooling: Sequence[str], inputs: Sequence[str]) -> Untouched:
-    """A network with the output of `append_pooling`, unless `pooling` is empty.  `inputs`: the names of its inputs."""
+    """The network with the extra output EMBEDDING; unchanged if `pooling` is empty.  `inputs`: the names of its inputs."""
     if not pooling:
         return network
     head, index = _make_head(pooling, inputs)

@@ -48,7 +48,7 @@ class StagedGraph:
         self.declared = tuple(declared)
 
     def with_model(self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]] = ()) -> StagedGraph:
-        """Another form of this graph.  `cuts`: the names of its tensors at the cuts, if they are others."""
+        """The same cuts and exits on another model.  `cuts`: the names of that model's tensors at the cuts, if they differ."""
         return StagedGraph(model, cuts or self.cuts, self.exit_outputs, self.exit_ends, self.declared)
 
     def without(self, dropped: Collection[int]) -> StagedGraph:

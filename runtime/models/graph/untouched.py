@@ -1,4 +1,4 @@
-"""The untouched model, which is the reference for all that nodes run: an ONNX file in ONNX Runtime, or a module in PyTorch."""
+"""Run a model as the user gave it, in ONNX Runtime or PyTorch.  This untouched model is the reference for everything that nodes run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Untouched = Callable[[Sequence[np.ndarray]], dict[str, np.ndarray]]
 
 
 def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
-    """An ONNX model with ONNX Runtime's default optimisations.  Raises InvalidModel if it does not load."""
+    """Wrap an ONNX model as a function that runs it with ONNX Runtime's default optimisations.  Raises InvalidModel if it does not load."""
     try:
         session = trial_session(model)
     except Exception as exc:  # ONNX Runtime's exceptions have no common base

@@ -1,6 +1,7 @@
-"""Forms of a trained network: smaller by lower resolution, pruning or distillation, robust against lossy codecs, or with a narrow layer.
+"""Derive new forms of a trained network: smaller ones, one that is robust against lossy codecs, and one with a narrow layer.
 
-Input, number of exits and classes stay the same.  The original network is the teacher of a smaller one.
+A network gets smaller by lower resolution, pruning or distillation, with the original network as its teacher.
+The input, the number of exits and the classes stay the same.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import FitSpec
 
 FINE_TUNING_SHARE = 0.6
-"""Epochs of fine-tuning, relative to the training."""
+"""Number of fine-tuning epochs, as a share of the epochs of the original training."""
 FINE_TUNING_RATE = 0.5
-"""Peak learning rate of fine-tuning, relative to the training."""
+"""Peak learning rate of fine-tuning, relative to the rate of the original training."""
 WIDTH_STEPS = 64
 
 
@@ -47,7 +48,7 @@ class TrainedNetwork(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def example(self) -> torch.Tensor:
-        """One input."""
+        """The first input of the training data."""
         return torch.from_numpy(self.train.images[0])
 
 
@@ -66,7 +67,7 @@ def lowres(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
 
 
 def pruned(trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.5) -> nn.Module:
-    """The network without its least important channels, fine-tuned; see `prune`."""
+    """A fine-tuned copy of the network without its least important channels.  It has at most `flops_share` of the FLOPs."""
     network = prune(trained.network, trained.example, flops_share=flops_share)
     _fine_tune(network, trained, progress)
     return network
@@ -90,14 +91,17 @@ def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
 
 
 def narrow(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
-    """The network with a narrow layer, trained as long as the original.  Errors as for `add_narrow_layer`."""
+    """A copy of the network with a narrow layer, trained for as many epochs as the original.
+
+    Raises InvalidConfig unless `add_exits` has given the network an early exit at feature maps.
+    """
     network = add_narrow_layer(trained.network)
     _teach(network, trained, trained.fit, progress)
     return network
 
 
 CODECS = ("identity", "webp1", "webp1", "webp5", "webp30", "jpeg10", "jpeg20", "jpeg50")
-"""Codecs for the training of a robust variant, with equal probabilities.  Low qualities are more frequent, because they are harder."""
+"""Codecs for the training of a robust variant.  All entries are equally likely.  Most have a low quality, because that is harder."""
 
 
 def recompress(images: torch.Tensor) -> torch.Tensor:

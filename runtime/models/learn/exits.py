@@ -56,7 +56,7 @@ class ExitHead(nn.Module):
 def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 0) -> fx.GraphModule:
     """Add `count` early exits, spread evenly over the FLOPs.  The result returns a list of logits, and shares the module's weights.
 
-    `seed`: of the new classifiers' weights, which need training.
+    `seed` initialises the weights of the new classifiers, which still need training.
     Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits [N, num_classes], or has too few places.
     """
     traced, run = _trace(module, example)

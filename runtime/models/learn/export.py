@@ -24,11 +24,11 @@ OPSET = 18
 
 
 Example = torch.Tensor | Sequence[torch.Tensor]
-"""The tensor of a network with one input, or one for each input."""
+"""An example input of a network: one tensor, or one tensor for each of several inputs."""
 
 
 class KeywordInputs(nn.Module):
-    """A network that gets all its inputs by position, and whose last ones are the keyword arguments `names`."""
+    """A wrapper that takes all inputs by position, and passes the last ones to the network as the keyword arguments `names`."""
 
     def __init__(self, network: nn.Module, names: Sequence[str]) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class KeywordInputs(nn.Module):
 
 
 class _ListedAnswer(nn.Module):
-    """A network whose answer, such as a dictionary, becomes a tuple of its tensors."""
+    """A wrapper that flattens a network's output, such as a dictionary, into a tuple of tensors."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -144,7 +144,7 @@ def check_outputs(network: nn.Module, example: Example) -> Any:
 
 
 def in_pytorch(network: nn.Module) -> Untouched:
-    """A module as the untouched model.  It is switched to evaluation mode."""
+    """Wrap a PyTorch module as a function from numpy inputs to named numpy outputs.  The module is switched to evaluation mode."""
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
         answer = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change

@@ -1,4 +1,4 @@
-"""A narrow layer in the middle of a network, behind which the picture can hardly be rebuilt.
+"""Insert a narrow (bottleneck) layer into a network, so that the input picture is hard to reconstruct from the features behind it.
 
     first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
 

@@ -46,7 +46,7 @@ def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path:
 
 
 def check_forms(spec: ModelSpec, untrained: nn.Module, example: torch.Tensor) -> None:
-    """Raise InvalidConfig for a variant that the network cannot have.  It need not be trained."""
+    """Raise InvalidConfig if the specification lists a variant that cannot be derived from the network.  The network may be untrained."""
     wanted = {parse_variant(variant).form for variant in spec.variants}
     assert spec.factory is not None
     if "slim" in wanted and not taken_arguments(spec.factory, {"width": 1.0}):

@@ -55,7 +55,7 @@ def prune(network: nn.Module, example: torch.Tensor, *, flops_share: float, roun
 
 
 def check_prunable(network: nn.Module, example: torch.Tensor) -> None:
-    """Raise InvalidConfig if the network cannot be pruned.  It need not be trained."""
+    """Raise InvalidConfig if the network cannot be pruned.  The network may be untrained."""
     remove_channels(network, example, ratio=0.5, importance="l1")
 
 
@@ -95,7 +95,7 @@ def _pruner(
 
 
 def _classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:
-    """Layers that are not pruned: those with logits as output, and linear layers that are narrower."""
+    """Layers that are not pruned: convolutions with `num_classes` outputs, and linear layers with at most that many."""
     linear = [module for module in network.modules() if isinstance(module, nn.Linear) and module.out_features <= num_classes]
     convolutions = [module for module in network.modules() if isinstance(module, nn.Conv2d) and module.out_channels == num_classes]
     return [*linear, *convolutions]

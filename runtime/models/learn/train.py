@@ -35,18 +35,18 @@ Distortion = Callable[[torch.Tensor], torch.Tensor]
 """Pictures uint8 [N, C, H, W] -> the same pictures, changed."""
 
 TRAINING_SIDE = 5 / 7
-"""Sides of a photograph in training, relative to the network's input: 160 pixels of 224."""
+"""Side length of a photograph in training, relative to the network's input: 160 pixels of 224."""
 MIN_PART = 0.4
-"""Smallest side of the random part of a photograph, as a share."""
+"""Smallest side of a random crop, as a share of the photograph's side."""
 MAX_BRIGHTNESS, MAX_CONTRAST = 20.0, 0.2
-"""Largest random change of a photograph's values, which are in 0..255, and of their distance from the mean, as a share."""
+"""Largest random change of a photograph's brightness (on the scale 0..255) and of its contrast (as a share)."""
 
 
 class Teacher(msgspec.Struct, frozen=True, kw_only=True):
     """The teacher in distillation."""
 
     network: nn.Module
-    """Images -> logits, or a list of them.  All exits of the student learn from the last."""
+    """Images -> logits, or a list with the logits of each exit.  All exits of the student learn from the teacher's last exit."""
     temperature: float = 4.0
     """Divisor of the logits.  A higher one gives the wrong classes more influence."""
     share: float = 0.7
@@ -117,10 +117,10 @@ def objective(
     label_smoothing: float = 0.0,
     features: Sequence[torch.Tensor] = (),
 ) -> torch.Tensor:
-    """The loss of one batch, as in the formula of the module.
+    """The loss of one batch: the weighted sum of the exits' losses, with distillation if there is a teacher.
 
-    `network` returns logits [N, num_classes], or a list with those of each exit.  `features`: its further arguments, the results of
-    frozen layers.  Raises InvalidConfig like `train_network`.
+    `network` returns logits [N, num_classes], or a list with the logits of each exit.  `features` are the outputs of frozen layers, which
+    it takes as further arguments.  Raises InvalidConfig unless there is one weight per exit.
     """
     output = network(batch, *features)
     losses = _losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
@@ -148,7 +148,7 @@ def one_thread() -> Iterator[None]:
 
 
 def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
-    """(key, batch) -> (key, prepared batch).  Another thread prepares the next one while the caller uses the last."""
+    """Yield (key, prepared batch) for each (key, batch).  Another thread prepares the next batch while the caller uses the current one."""
     with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as helper:
         waiting: tuple[torch.Tensor, Future[T]] | None = None
         for key, batch in jobs:
@@ -161,7 +161,7 @@ def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tens
 
 
 def _training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
-    """Height and width of photographs [N, C, H, W] in training: TRAINING_SIDE, or the whole size if the network takes no other."""
+    """Height and width at which photographs [N, C, H, W] are trained: scaled by TRAINING_SIDE, unless the network needs the full size."""
     height, width = (round(side * TRAINING_SIDE) for side in images.shape[2:])
     try:
         with torch.no_grad():

@@ -1,4 +1,4 @@
-"""The trained network of a specification, from a new training or from the weights of an earlier one."""
+"""Build the network of a model specification, and train it or load the weights of an earlier training."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class ListedLogits(nn.Module):
-    """A network whose output is a list of logits, as the training loop needs it, for one that returns a tensor, tuple or dictionary."""
+    """A wrapper that turns a network's output (a tensor, tuple or dictionary) into the list of logits that the training loop needs."""
 
     def __init__(self, network: nn.Module, *, is_tensor: bool = False) -> None:
         """`is_tensor`: the network returns one tensor.  Then torch.fx can trace this module."""

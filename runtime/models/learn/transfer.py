@@ -54,7 +54,7 @@ def with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> 
 
 
 def mark_new(layer: nn.Module) -> nn.Module:
-    """The same layer.  `parameter_groups` gives it the learning rate of new layers; copies of it are no longer new."""
+    """Mark a layer as new and return it.  `parameter_groups` gives it the learning rate of new layers.  Copies lose the mark."""
     for parameter in layer.parameters():
         parameter.is_new = True  # type: ignore[attr-defined]  # torch keeps attributes, but not in copies
     return layer
@@ -62,7 +62,7 @@ def mark_new(layer: nn.Module) -> nn.Module:
 
 @contextmanager
 def only_new_layers(network: nn.Module) -> Iterator[None]:
-    """Freeze all layers but those of `mark_new`, until the end of the block."""
+    """Freeze all layers that `mark_new` has not marked, until the end of the block."""
     old = [parameter for parameter in network.parameters() if parameter.requires_grad and not getattr(parameter, "is_new", False)]
     for parameter in old:
         parameter.requires_grad_(False)
@@ -74,7 +74,7 @@ def only_new_layers(network: nn.Module) -> Iterator[None]:
 
 
 def parameter_groups(network: nn.Module, learning_rate: float, new_layers_factor: float) -> list[dict[str, Any]]:
-    """The trained parameters for an optimiser: those of new layers with a learning rate of their own, if there are others."""
+    """Group the trainable parameters for an optimiser.  New layers get the learning rate times `new_layers_factor`."""
     trained = [parameter for parameter in network.parameters() if parameter.requires_grad]
     new = [parameter for parameter in trained if getattr(parameter, "is_new", False)]
     old = [parameter for parameter in trained if not getattr(parameter, "is_new", False)]
@@ -105,7 +105,7 @@ def freeze_start(network: nn.Module, image: torch.Tensor, share: float) -> None:
 
 
 class FrozenLayers:
-    """Layers without training, in ONNX Runtime."""
+    """The frozen layers of a network, run in ONNX Runtime."""
 
     def __init__(self, layers: nn.Module, image: torch.Tensor, constants: Sequence[torch.Tensor]) -> None:
         names = ("image", *(f"constant_{number}" for number in range(len(constants))))
@@ -120,7 +120,7 @@ class FrozenLayers:
 
 
 def split_frozen(network: nn.Module, image: torch.Tensor) -> tuple[Callable[[torch.Tensor], tuple[torch.Tensor, ...]], nn.Module]:
-    """The frozen layers, and a module with the trained ones of `network`: trained(images, *frozen(images)) is network(images).
+    """Split a network into its frozen layers and its trainable ones, so that trained(images, *frozen(images)) equals network(images).
 
     Both take only images of this size.  Without frozen layers, or if torch.fx cannot trace the network, the second is `network` itself.
     """
@@ -143,7 +143,7 @@ def split_frozen(network: nn.Module, image: torch.Tensor) -> tuple[Callable[[tor
 
 
 def _without_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
-    """The module with the results of a call as further inputs."""
+    """Remove a call from the module's graph, and turn the call's results into further inputs of the module."""
     results = sorted((node for node in call.users if node.target is operator.getitem), key=lambda node: int(str(node.args[1]))) or [call]
     (image,) = parts.graph.find_nodes(op="placeholder")
     with parts.graph.inserting_after(image):

@@ -16,5 +16,5 @@ NETWORKS = frozenset(
 )
 """Factories that nodes accept from any training job.
 
-The job also has their arguments, so factories that open files must not be here.
+The job also supplies the factory's arguments, so factories that open files must not be here.
 """

@@ -23,7 +23,7 @@ class Group(NamedTuple):
     expansion: int
     kernel: int
     stride: int
-    """Of the first block; the others have 1."""
+    """Stride of the first block; the other blocks have stride 1."""
     channels: int
     num_blocks: int
 

@@ -12,7 +12,7 @@ WHITE = 255.0
 
 
 class PixelInput(nn.Module):
-    """A network for uint8 pictures, made from one for floats in 0..1."""
+    """A wrapper that scales uint8 pictures to floats in 0..1 before it calls the network."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -25,7 +25,7 @@ class PixelInput(nn.Module):
 
 
 class Normalised(nn.Module):
-    """A network for pictures with red, green and blue in 0..1, made from one that expects the values of a preprocessing."""
+    """A wrapper that takes RGB pictures in 0..1, and converts them to the channel order and value range that the network expects."""
 
     gain: torch.Tensor
     offset: torch.Tensor
@@ -46,7 +46,7 @@ class Normalised(nn.Module):
 
 
 class LowResolution(nn.Module):
-    """A network behind average pooling of 2 x 2 pixels.  Incomplete blocks at the border are dropped."""
+    """A wrapper that averages blocks of 2 x 2 pixels before it calls the network.  Incomplete blocks at the border are dropped."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()

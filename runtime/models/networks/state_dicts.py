@@ -17,9 +17,9 @@ from drlctl.runtime.errors import InvalidModel
 _NESTED = ("state_dict", "model_state_dict", "model", "ema", "model_ema", "state_dict_ema", "ema_state_dict")
 """Keys of the state dict in checkpoints of Lightning, timm, torchvision and MMEngine.  EMA: a moving average of the weights."""
 _WRAPPERS = ("module", "_orig_mod")
-"""Parts that DataParallel and torch.compile add to names, at any depth."""
+"""Name components that DataParallel and torch.compile insert into parameter names, at any depth."""
 _LIGHTNING = "model."
-"""The usual attribute of a LightningModule for its network."""
+"""Prefix of parameter names in Lightning checkpoints, because a LightningModule usually keeps its network in the attribute `model`."""
 
 
 def as_safetensors(path: Path) -> bytes:
@@ -38,7 +38,7 @@ def as_safetensors(path: Path) -> bytes:
 
 
 def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:
-    """The state dict in a checkpoint, with a memory of its own for each tensor.  Raises InvalidModel if it has none, or several."""
+    """The state dict in a checkpoint, with each tensor copied to its own memory.  Raises InvalidModel if there is none, or several."""
     state = checkpoint
     while isinstance(state, Mapping) and (keys := [key for key in _NESTED if isinstance(state.get(key), Mapping) and state[key]]):
         if len(keys) > 1:
@@ -54,7 +54,7 @@ def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:
 
 
 def with_names_of(network: nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The state dict with the network's names, where they differ only by wrappers.  No tensor is dropped."""
+    """Rename a state dict's keys to the network's names, where they differ only by the prefixes of wrappers.  No tensor is dropped."""
     own = {_unwrapped(name): name for name in network.state_dict()}
     given = {_unwrapped(name): value for name, value in state.items()}
     if len(given) < len(state):  # a layer has the name of a wrapper

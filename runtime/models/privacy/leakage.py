@@ -20,7 +20,7 @@ from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse,
 from drlctl.runtime.progress import Progress, silent
 
 LEAKAGE_PICTURES = 200
-"""Largest number of pictures for the distance correlation, whose bias depends on it."""
+"""Largest number of pictures for the distance correlation.  Its bias depends on this number."""
 MAX_UNSEEN = 400
 """Largest number of pictures to attack."""
 THUMBNAIL = 64
@@ -99,7 +99,7 @@ def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray) -> l
 
 
 def averaged(maps: np.ndarray) -> np.ndarray:
-    """Maps [N, C, H, W] with sides of THUMBNAIL at most: the means of square blocks.  Other tensors stay as they are."""
+    """Shrink maps [N, C, H, W] to sides of at most THUMBNAIL by averaging square blocks.  Other tensors stay as they are."""
     if maps.ndim != 4 or (block := math.ceil(max(maps.shape[2:]) / THUMBNAIL)) < 2:
         return maps
     height, width = (side // block for side in maps.shape[2:])

@@ -71,7 +71,7 @@ class LinearInverse:
 
 
 class LocalInverse:
-    """Ridge regression from feature maps [N, C, h, w] each to pictures [N, C, H, W], for networks of convolutions."""
+    """Ridge regression from a list of feature maps [N, C, h, w] to pictures [N, C, H, W], for convolutional networks."""
 
     def __init__(self, maps: list[np.ndarray], pictures: np.ndarray) -> None:
         self._height, self._width = pictures.shape[2:]
@@ -105,22 +105,25 @@ class LocalInverse:
         return guesses
 
     def _neighbourhoods(self, maps: list[np.ndarray]) -> torch.Tensor:
-        """[N, cells, 9 times the channels and 1], or once the channels and 1 if there are many"""
+        """Features of each cell, [N, cells, 9 * channels + 1]: its 3x3 neighbourhood, and a constant 1.
+
+        If that would exceed MAX_NEIGHBOURS, only the cell's own channels are used: [N, cells, channels + 1].
+        """
         resized = [functional.interpolate(torch.from_numpy(each), self._grid, mode="bilinear") for each in maps]
         around = functional.unfold(torch.cat(resized, dim=1), self._side, padding=self._side // 2).transpose(1, 2)
         return functional.pad(around, (0, 1), value=1.0)
 
 
 _AT_ONCE = 32
-"""Pictures whose neighbourhoods are in memory together."""
+"""Number of pictures whose neighbourhoods are in memory at the same time."""
 MAX_NEIGHBOURS = 4000
-"""Largest number of values around a place.  With more, only those of the place itself count, because the time grows with the cube."""
+"""Largest number of values in a neighbourhood.  With more, only the values of the cell itself are used, as solving takes cubic time."""
 LOCAL_RIDGES = (1e-7, 1e-5, 1e-3)
 
 BLOCK = 4
 """Each cell of the decoder's feature maps gives a block of BLOCK x BLOCK pixels."""
 HELD_OUT_EVERY = 5
-"""One in so many of the attacker's own pictures is held out."""
+"""Every n-th of the attacker's own pictures is held out, to choose the best attack."""
 
 Guess = Callable[[list[np.ndarray]], np.ndarray]
 Method = Literal["linear", "local", "decoder"]
@@ -155,7 +158,7 @@ class Decoder(nn.Module):
         )  # fmt: skip
 
     def forward(self, tensors: list[torch.Tensor]) -> torch.Tensor:
-        """See the class."""
+        """Tensors of a cut, float32 [N, ...] each -> pictures [N, C, H, W]"""
         maps = [layer(tensor) for layer, tensor in zip(self.input_layers, tensors, strict=True)]
         cells = sum(functional.interpolate(cells, self.grid, mode="bilinear") for cells in maps)
         pictures: torch.Tensor = self.body(cells)
@@ -172,7 +175,7 @@ def _input_layer(shape: tuple[int, ...], grid: tuple[int, int], width: int) -> n
 
 
 class Attacker:
-    """The best of two linear inverses and a decoder for one cut.  `method` says which one it is."""
+    """The reconstruction attack on one cut.  It tries two kinds of ridge regression and a decoder, and `method` names the best."""
 
     def __init__(self, tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> None:
         """Train on the attacker's own pictures, float32 [N, C, H, W] in 0..1, and their tensors at the cut, [N, ...] each.

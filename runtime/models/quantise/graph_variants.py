@@ -69,7 +69,7 @@ def _renamed(graph: onnx.GraphProto) -> dict[str, str]:
 NUM_CALIBRATION = 64
 MIN_CALIBRATION = 4
 MAX_CALIBRATION_BYTES = 32 << 20
-"""Limit for the inputs of a calibration, if they are more than MIN_CALIBRATION."""
+"""Largest total size of the calibration inputs.  It does not reduce their number below MIN_CALIBRATION."""
 ACTIVATIONS = ("Clip", "Relu")
 
 
@@ -88,7 +88,8 @@ def fp32(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     """Quantise the graph to uint8 activations and int8 weights.
 
-    A cut between quantised operators has their integers, a quarter of the bytes.  Other cuts keep their floats.  Errors as for `quantise`.
+    A cut between quantised operators sends integers, which take a quarter of the bytes.  Other cuts keep their floats.
+    Raises InvalidModel if the network has too few layers that can be quantised.
     """
     quantised = quantise(graph.model, calibration)
     renamed = _stored_as_integers(quantised.graph)
@@ -101,7 +102,7 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 
 
 def _stored_as_integers(graph: onnx.GraphProto) -> dict[str, str]:
-    """Tensors that are read in quantised form only -> that form."""
+    """For each tensor that is read only in quantised form: its name -> the name of the quantised tensor."""
     readers = Counter(name for node in graph.node for name in {*node.input})
     readers.update(value.name for value in graph.output)
     return {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear" and readers[node.input[0]] == 1}

@@ -7,7 +7,7 @@ import numpy as np
 LEVELS = 255
 """Largest quantised activation."""
 WEIGHT_LIMIT = 127
-"""Largest quantised weight, and largest sum of two neighbours.
+"""Largest quantised weight, and largest sum of the weights of two neighbouring channels.
 
 AVX2 without VNNI adds the products of two neighbouring channels in 16 bits, which 255 * (127 + 1) just fits.
 """

@@ -1,6 +1,6 @@
 """Choice of the convolutions that are quantised: those that lose little precision and gain time.
 
-Both are computed from the graph and from measured activations, never from measured times, so every machine builds the same stages.
+Precision and time are estimated from the graph and measured activations, never from timings, so every machine builds the same stages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Most layers are near 0.02.  Depthwise convolutions behind a Hardswish reach 0.9,
 MIN_FLOPS = 60
 """FLOPs that integer kernels must do for each value that is converted between float and integers; measured with AVX2."""
 CONVERSION_VALUES = 10_000
-"""A conversion costs as much as this number of values more."""
+"""Fixed cost of a conversion between float and integers, expressed as a number of converted values."""
 
 
 class Activation(NamedTuple):
@@ -49,7 +49,7 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
     """The convolutions that are quantised, and the operators between them, in the order of the graph.
 
     The first one stays in float.  So do those that compute outputs, because a confidence could never exceed the largest in the sample.
-    `activations`: of the inputs and outputs of all convolutions.
+    `activations`: statistics of the inputs and outputs of all convolutions.
     """
     weights = {tensor.name: tensor for tensor in graph.initializer}
     convolutions = [node for node in graph.node if node.op_type == "Conv"]
@@ -93,7 +93,7 @@ def _convolutions_before(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
 
 
 def _with_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
-    """The convolutions with these outputs, and the operators that read their results."""
+    """The convolutions whose output names are given, and the operators of FOLLOWING that read their results."""
     chosen = []
     reached = set[str]()
     for node in graph.node:

@@ -30,33 +30,33 @@ EXPONENTS = (0.0, 0.5, 0.65, 0.8, 0.95)
 SMALLEST_RANGE = 1e-4
 """Channels with a smaller range, relative to the widest one, count as this wide."""
 NUM_ROWS = 256
-"""Rows of x on which the candidates are compared."""
+"""Number of sampled input rows on which the candidates for alpha are compared."""
 
 
 class Product(msgspec.Struct, frozen=True, kw_only=True):
     """A MatMul or Gemm with constant weights, and the addition of its bias."""
 
     source: str
-    """Name of x."""
+    """Name of the input tensor x."""
     weight: str
     is_transposed: bool
     bias: str
-    """Name of the constant, or "" if there is none."""
+    """Name of the bias constant, or "" if there is none."""
     result: str
-    """With the bias."""
+    """Name of the output tensor, after the bias is added."""
     nodes: tuple[int, ...]
     """Indices of its nodes."""
 
 
 class Channels(msgspec.Struct, frozen=True, kw_only=True):
-    """Statistics of the channels of x over all examples."""
+    """Statistics of the K channels of a product's input, over all examples."""
 
     lowest: np.ndarray
     highest: np.ndarray
     mean: np.ndarray
-    """Each float64 [K]."""
+    """Mean of each channel, float64 [K] like `lowest` and `highest`."""
     rows: np.ndarray
-    """float32 [R, K], a sample."""
+    """A random sample of the input's rows, float32 [R, K]."""
 
 
 def quantise_products(model: onnx.ModelProto, examples: Sequence[Inputs]) -> int:
@@ -163,7 +163,7 @@ def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[In
 
 
 def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponents: Sequence[float]) -> np.ndarray:
-    """float64 [K]: the candidate for which the rounded products of the sample differ least from the exact ones."""
+    """The SmoothQuant factors, float64 [K], of the exponent that gives the smallest quantisation error on the sampled rows."""
     candidates = [_factors(channels, matrices, exponent) for exponent in exponents]
     if len(candidates) == 1:
         return candidates[0]
@@ -193,7 +193,7 @@ def _factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float
 
 
 def _range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
-    """Scale and zero point of x / f."""
+    """Quantisation scale and zero point of the input after it is divided by `factors`."""
     lowest = min(0.0, float((channels.lowest / factors).min()))
     highest = max(0.0, float((channels.highest / factors).max()))
     scale = float(np.float32((highest - lowest) / LEVELS)) or 1.0
@@ -201,7 +201,7 @@ def _range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
 
 
 def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, factors: np.ndarray) -> tuple[float, list[onnx.NodeProto]]:
-    """The scale of x, and the nodes that quantise it.  Their constants are added to the graph."""
+    """The scale of the input `source`, and the nodes that quantise it.  Their constants are added to the graph."""
     scale, zero = _range(channels, factors)
     constants = {"scale": np.float32(scale), "zero": np.uint8(zero)}
     divided = source
@@ -222,7 +222,7 @@ def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, fa
 def _quantise_product(
     graph: onnx.GraphProto, product: Product, matrix: np.ndarray, bias: np.ndarray, means: np.ndarray, scale: float
 ) -> list[onnx.NodeProto]:
-    """The nodes of a product.  The mean output that is lost by the rounding of the weights is added to the bias."""
+    """The nodes of a quantised product.  The bias is corrected for the mean error that rounding the weights causes."""
     scales = weight_scales(matrix.T, bias, scale)
     rounded = np.round(matrix / scales)
     shift = bias + means @ (matrix - rounded * scales)

@@ -28,7 +28,7 @@ from drlctl.runtime.models.quantise.products import MIN_WEIGHTS, quantise_produc
 
 
 def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
-    """Quantise a graph with inferred shapes.  `examples`: all inputs of each, for the calibration.
+    """Quantise a graph with inferred shapes.  `examples` are the calibration data, each with all inputs of the graph.
 
     The operators up to the first convolution stay in float.  They normalise the input, which has no bits to spare, and with few input
     channels ONNX Runtime's float kernel is faster.  The last layers stay in float too, because logits need the precision.

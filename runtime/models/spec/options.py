@@ -18,13 +18,13 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options for a user's model.  Empty values use the defaults of the network."""
 
     name: str = ""
-    """Default: that of a trained network's factory or file; else `ARCHITECTURE@FOLDER`."""
+    """Name of the model.  Default: the name of the factory or file for an already trained network, else `ARCHITECTURE@FOLDER`."""
     data: str = ""
     """Folder of pictures with labels, a file of arrays, or a built-in data set."""
     weights: str = ""
     """File with the parameters of the factory's network."""
     shape: tuple[int, ...] = ()
-    """Of the first input, with a batch of one."""
+    """Shape of the first input, with a batch size of one."""
     settings: Settings = Settings()
     """The preprocessing and the meaning of the outputs, as far as the user gives them.  A training uses `resize`, `mean` and `std`."""
     variants: tuple[str, ...] = ()
@@ -34,19 +34,19 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True):
     unlabelled: str = ""
     """Folder of pictures, or a file of arrays, whose labels are not used."""
     example: str = ""
-    """File of arrays."""
+    """File of arrays with example inputs."""
     has_exits: bool = False
     """Whether the network's outputs are exits, the shallowest first."""
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype of the other inputs."""
     dtype: str = "float32"
-    """Of the first input, if it is not a picture."""
+    """Dtype of the first input, if it is not a picture."""
 
     # Only for a network that is trained here (runtime/models/added/training_spec.py)
     num_exits: int = 0
     flip: bool = False
     freeze: float | None = None
-    """Share of a pretrained network's FLOPs, from the input on, in layers that are not trained."""
+    """Share of a pretrained network's FLOPs, counted from the input, whose layers are frozen."""
 
 
 def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpec]]:
@@ -87,7 +87,7 @@ def with_variant(spec: ModelSpec, variant: str, flops_share: float | None, name:
     """The specification of a trained model with a further variant, or with another share of FLOPs for a variant that it has.
 
     Without `name`, a model of the zoo gets a new name and others keep theirs.  Raises InvalidConfig for a model that is not trained, and
-    for a share of a variant that has none.
+    for a share of FLOPs with a variant that takes none.
     """
     if spec.dataset is None:
         raise InvalidConfig(f"{spec.name!r} is not trained, so it cannot be compressed; build it with --data first")

@@ -12,7 +12,7 @@ ASSUMED = "assumed"
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """What one source says about a model.  None: it says nothing about this.
+    """The settings of a model that one source provides, such as the options or a file.  None means that the source gives no value.
 
     `PictureSpec` (runtime/pictures.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
     """
@@ -43,14 +43,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Source(NamedTuple):
-    """Settings, and the name under which the user sees their origin: OPTION, the name of a file, ASSUMED ..."""
+    """Settings, and the label of their origin that the user sees, such as OPTION, ASSUMED or the name of a file."""
 
     origin: str
     settings: Settings
 
 
 def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
-    """Each setting from the first source that has it, and the name of each setting -> its origin."""
+    """Take each setting from the first source that has it.  Returns the merged settings, and the origin of each by its name."""
     values = {}
     origins = {}
     for origin, settings in reversed(sources):

@@ -25,7 +25,7 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a network's training."""
 
     epochs: int
-    """0: the network is used as the factory and `weights` make it."""
+    """Number of epochs.  With 0, the factory's network is used with its `weights`, without training."""
     batch_size: int = 32
     learning_rate: float = 4e-3
     """Peak of a one-cycle schedule.  Source: Smith & Topin, arXiv:1708.07120."""
@@ -42,7 +42,7 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     label_smoothing: float = 0.0
     """Share of each label that is spread over all classes.  Source: Szegedy et al., arXiv:1512.00567, section 7."""
     frozen_share: float = 0.0
-    """Share of the network's FLOPs, from the input on, in layers that are not trained."""
+    """Share of the network's FLOPs, counted from the input, whose layers are frozen."""
     seed: int = 0
 
 
@@ -74,7 +74,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     pooling: tuple[str, ...] = ()
     """How a sentence embedding follows from a factory's network (runtime/models/graph/pooling.py).  An imported graph contains this."""
     has_exits: bool = False
-    """Whether the outputs of such a network are exits, the shallowest first."""
+    """Whether the outputs of a network that a user has added are exits, the shallowest first."""
     dataset: str | None = None
     """Name or path of the data set for training and accuracies, a folder or a file of arrays.  None: the model is not trained, and inputs
     are random."""
@@ -88,22 +88,22 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     pictures: PictureSpec | None = None
     """Preparation of pictures.  None: they have the size of the input, and need no normalisation."""
     sampling_rate_hz: int = 0
-    """Of sounds, for a network whose input is their samples.  0: the data are something else."""
+    """Sampling rate of the sounds, for a network whose input is audio samples.  0: the data are not sounds."""
     standardises_sounds: bool = False
     metadata: dict[str, str] = {}
     origins: dict[str, str] = {}
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    """These five are as in the manifest."""
+    """Signs that the model's settings are wrong.  This field and the four before it have the same meaning as in the manifest."""
     fit: FitSpec = FitSpec(epochs=0)
-    """Settings of the training.  Without a data set they are the defaults for a user's own."""
+    """Settings of the training.  If the model has no data set, they are the defaults for training it on a user's data."""
     exit_weights: tuple[float, ...] = ()
     """Weight of each exit in the training loss.  Empty: 1 each."""
     new_head: bool = False
     """Whether an untrained layer for the classes of the data replaces the network's last one."""
     fitted_classes: tuple[str, ...] = ()
-    """The classes of a training job whose result `weights` is.  Then the network is not trained here, but its added exits and variants are.
-    `classes` still names those of the data set."""
+    """The classes of the training job that produced `weights`.  If set, only added exits and variants are trained here, not the network.
+    `classes` still names the classes of the data set."""
     num_exits: int = 0
     """Number of early exits that are added to a network without any."""
     scale_pixels: bool = False

@@ -36,16 +36,16 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 SAMPLED_SHARE, SUSPICIOUS = 0.2, ALARM / 10
-"""The share of the answers that are sampled.  After a changed answer, all lossy ones are, until the suspicion has fallen below this."""
+"""The share of answers that are sampled for audits, and the suspicion above which all lossy answers are sampled."""
 MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 20, 200
-"""After so many lossy answers without an audit, the next one does not give way; and the goal is at risk."""
+"""Numbers of lossy answers without an audit after which the next audit is urgent, and after which the goal counts as at risk."""
 PAUSE_ANSWERS = 1000
-"""A choice that has failed is tried again after so many answers.  If it was in use, the goal is at risk until then."""
+"""Number of answers after which a failed choice is tried again.  If the choice was in use, the goal is at risk until then."""
 LOW_DEBT = 0.25
-"""With more debt, audits stay on the device to save traffic, or only urgent ones run to save energy."""
+"""Limit of an account's debt.  Above it, audits stay on the device (traffic account), or only urgent ones run (energy account)."""
 MAX_VERSIONS = 32
-"""The ledger keeps the audits of so many versions, which were used last."""
+"""Number of model versions whose audit results the ledger keeps.  The least recently used one is dropped."""
 DEADLINE_S = 30.0
 EXACT = ""
 
@@ -53,14 +53,14 @@ EXACT = ""
 class _Sample(NamedTuple):
     request: DeviceRequest
     summary: np.ndarray
-    """Of the answer that its client got."""
+    """Summary of the answer that the request's client got."""
     served: str
     wanted: str
-    """The choices of that answer and of the audit.  One of the two is EXACT."""
+    """The choice with which the audit is computed.  Either it or `served`, the choice of the client's answer, is EXACT."""
 
 
 class Auditor:
-    """Audits the answers to applications, if the owner limits changed answers.  `requests`: the unfinished ones."""
+    """Audits the answers to applications, if the owner limits the share of changed answers.  `requests`: the unfinished requests."""
 
     def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], ledger: Ledger) -> None:
         self._node = node
@@ -109,7 +109,7 @@ class Auditor:
         return replace(allowance, trusted=trusted, withdrawn=failed - trusted)
 
     def sample(self, request: DeviceRequest, outputs: Payload) -> None:
-        """A client has got this answer.  Keep the request for an audit, by chance."""
+        """Keep an answered request for an audit, if it is sampled.  `outputs` is the answer that its client got."""
         task = request.task
         if not (self._limit and request.is_of_application and request.policy and request.input.frames and task.reused == "no"):
             return
@@ -129,7 +129,10 @@ class Auditor:
             self._waiting.append(_Sample(request, summary, served, wanted))
 
     def _choose_unproven(self, request: DeviceRequest, summary: np.ndarray) -> str:
-        """A choice that lacks evidence for this exact answer, or else EXACT.  None can be proven before all classes have occurred."""
+        """Choose a lossy choice that lacks evidence for the classes of this exact answer.
+
+        Returns EXACT if there is none, or if some class has not occurred yet, because no choice can be proven before then.
+        """
         assert request.policy is not None
         hosted = request.task.hosted
         classes = find_classes(hosted.manifest, summary)
@@ -193,7 +196,7 @@ class Auditor:
         return own_s + sending_s + scheduler.time_above_s(hosted, decision, up)
 
     def compare(self, task: Task, outputs: Payload) -> None:
-        """The audit has this answer."""
+        """Compare the audit's answer, `outputs`, with the answer that the client got, and record whether the lossy choice changed it."""
         sample = self._sample
         if (summary := _summarise(sample.request, outputs)) is None or not self._limit:
             return
@@ -215,7 +218,7 @@ class Auditor:
         self._is_suspicious = bool(classes) and sample.served != EXACT and tally.overall.suspicion > SUSPICIOUS
 
     def view_goal(self) -> list[GoalView]:
-        """How the device stands with the limit; empty if there is none to watch."""
+        """The state of the goal that limits changed answers; empty if there is no limit to watch."""
         if not self._limit:
             return []
         shares = [0.0]

@@ -48,15 +48,15 @@ from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
 from drlctl.runtime.protocol.reports.feedback import PINGS_PER_REPORT, REPORT_PERIOD_S, ROLLOUT_PERIOD_S, Feedback, Outbox, ended_of
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
-"""The reasons of a policy whose counters have other names."""
+"""Name of the counter for each fallback reason whose counter is not named like the reason."""
 FREE_DEBT = 0.05
-"""With less debt of traffic, reports have all requests."""
+"""While the debt of the traffic account is below this limit, reports include all requests."""
 RETRIES_PER_REQUEST = 0.1
 """Share of the requests that may be sent a second time in the long run. More would add load just when fewer nodes are left."""
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """A request has a valid decision."""
+    """The event that a request has got a valid decision."""
 
     request: DeviceRequest
     decision: Decision
@@ -64,7 +64,7 @@ class Chosen(msgspec.Struct, frozen=True):
 
 
 def by_fallback(request: DeviceRequest, decision: Decision, reason: Reason) -> Chosen:
-    """A decision that the device makes in place of the policy."""
+    """Mark a request as ready, with a decision that the device made in place of the policy for this reason."""
     request.task.state = "ready"
     if request.origin is not None:
         request.origin = replace(request.origin, reason=reason)
@@ -72,10 +72,10 @@ def by_fallback(request: DeviceRequest, decision: Decision, reason: Reason) -> C
 
 
 class Decider:
-    """Gets the device's `requests` decided. `controller`: address of the device's controller; empty for none.
+    """Obtains a decision for each of the device's `requests`. `controller`: address of the device's controller; empty for none.
 
-    `fallback`: for the first model of a device without releases.
-    `budget_s`: the wait for a decision. `max_retries`: requests that may be sent again at once, such as all that a lost tier had.
+    `fallback`: the fallback policy for the first model of a device without releases. `budget_s`: the longest wait for a decision.
+    `max_retries`: the number of requests that may be sent again at once, for example after a tier is lost.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Decider:
         """The state in the last report. A resting device reports a change at once."""
 
     def decide(self, request: DeviceRequest, observation: Observation, at_s: float) -> list[Send | Chosen]:
-        """A question to the request's client, if that decides; else the decision of the policy or the fallback."""
+        """Ask the request's client for a decision, if that client decides. Otherwise return the decision of the policy or the fallback."""
         task = request.task
         task.state = "deciding"
         request.asked_at_s = at_s
@@ -189,7 +189,7 @@ class Decider:
     # ------------------------------------------------------------ trying again
 
     def accepted(self) -> None:
-        """The device accepted a request, which adds to the budget for trying requests again."""
+        """Add to the budget for retries. Called for each request that the device accepts."""
         self._retries = min(self._max_retries, self._retries + RETRIES_PER_REQUEST)
 
     def may_decide_again(self, request: DeviceRequest) -> bool:
@@ -224,13 +224,13 @@ class Decider:
                 self.outbox.on_closed()
 
     def on_rollout(self, rollout: Rollout, at_s: float) -> None:
-        """The controller has answered. The next report comes soon if requests were held back, or if the candidate has changed."""
+        """Handle the controller's answer. The next report comes soon if requests were held back, or if the candidate has changed."""
         self.outbox.on_answer()
         if self.outbox.held or rollout.candidate != self._node.releases.rollout.candidate:
             self.report_at(at_s + ROLLOUT_PERIOD_S)
 
     def report_at(self, at_s: float) -> None:
-        """Make the next report due."""
+        """Make the next report due at `at_s` at the latest."""
         if self._feedback is not None:
             self._feedback.due_at_s = min(self._feedback.due_at_s, at_s)
 
@@ -263,7 +263,7 @@ class Decider:
         return replace(view, controller="connected" if self._node.releases.is_connected else "unreachable")
 
     def view_goals(self, at_s: float) -> GoalViews:
-        """How the device stands with its goals."""
+        """The state of each of the device's goals."""
         views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
         if at_s - self._omitted_at_s < IDLE_PERIOD_S:
             note = "reports have only a sample of the requests"
@@ -273,7 +273,7 @@ class Decider:
 
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """The drift from the policies in use, the worst first."""
+        """The drift that the fallbacks of the policies in use have detected, the most severe first."""
         parts = [part for policy in self.policies.present.values() for part in policy.fallback.drift]
         return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
 
@@ -302,7 +302,7 @@ class Decider:
         return out
 
     def _routes(self, at_s: float) -> tuple[RouteReport, ...]:
-        """Only a controller reads them."""
+        """Reports on the routes to the edges. Empty without a controller, which is their only reader."""
         if self._edges is not None and self._controller:
             return self._edges.reports(at_s)
         return ()
@@ -339,7 +339,7 @@ class Decider:
         return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
 
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
-        """As much of a report as the budget for traffic allows now.  A rollout needs all reports, so it may spend more."""
+        """Trim a report to the traffic budget; None if it must wait.  A rollout needs all reports, so it may spend more."""
         balance = self._ledger.balance
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._node.releases.rollout.candidate else FREE_DEBT)
         if has_room and not (report.ended and self._num_omitted):

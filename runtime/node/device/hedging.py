@@ -57,7 +57,7 @@ def backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANC
 
 
 def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
-    """Index of the first backup that leaves half of the time, since other requests may be overdue too; else that of the fastest."""
+    """Index of the first backup that needs at most half of the time left, else of the fastest. Other requests may be overdue too."""
     for index in range(len(times_s)):
         if wait_s + times_s[index] <= left_s / 2:
             return index
@@ -70,7 +70,7 @@ def _on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
 
 
 def hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> float:
-    """When the device begins; infinite if even the fastest backup would have to begin before the answer is overdue."""
+    """When the device should begin its backup; infinite if even the fastest backup would have to begin before the answer is overdue."""
     latest_s = expires_at_s - RESERVE * backup_s
     if expected_at_s < latest_s:
         return (expected_at_s + latest_s) / 2
@@ -83,7 +83,7 @@ def may_begin(wait_s: float, backup_s: float, left_s: float) -> bool:
 
 
 class Hedging:
-    """Watches the answers of the device's unfinished `requests`; without `hedges`, only those of cascades."""
+    """Watches the device's unfinished `requests` for overdue answers. If `hedges` is false, it watches only cascades."""
 
     def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], *, hedges: bool) -> None:
         self.hedges = hedges
@@ -91,7 +91,7 @@ class Hedging:
         self._requests = requests
         self._backups: dict[tuple[str, Allowance], tuple[Decision, ...]] = {}
         self.next_tick_at_s = math.inf
-        """No answer is overdue before this."""
+        """The earliest time at which an answer can become overdue."""
 
     def backup(self, task: Task, at_s: float) -> Decision:
         """The decision with which the device computes a request that should have been answered from above."""
@@ -106,7 +106,7 @@ class Hedging:
         return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
     def may_try(self, request: DeviceRequest, at_s: float) -> bool:
-        """Whether the device should compute a refused request. An idle one needs no reserve for that of an application."""
+        """Whether the device should compute a refused request itself. If it is idle, an application's request needs no time reserve."""
         task = request.task
         if request.is_of_application and not self._node.scheduler.backlog_s(at_s):
             return at_s + self._times_s(task.hosted)[-1] <= task.expires_at_s
@@ -127,7 +127,7 @@ class Hedging:
         return [scheduler.pace.last * scheduler.expected_s(hosted, decision) for decision in self._backups_of(hosted)]
 
     def sent(self, request: DeviceRequest, at_s: float) -> None:
-        """The request's work is on the uplink. A request whose client has decided it is not computed again."""
+        """Start to watch a request that was sent on the uplink. A request that came with its client's decision is not hedged."""
         task = request.task
         up = self._node.peers.up_for(task)
         if task.unsure is not None:
@@ -146,7 +146,7 @@ class Hedging:
         self.next_tick_at_s = min(self.next_tick_at_s, until_s)
 
     def ended(self, request: DeviceRequest) -> None:
-        """A request has ended, so the device need not wake up for it."""
+        """Stop watching a request that has ended, so that the device does not wake up for it."""
         if request.hedge_at_s == self.next_tick_at_s < math.inf:
             self.next_tick_at_s = min((each.hedge_at_s for each in self._requests.values()), default=math.inf)
 

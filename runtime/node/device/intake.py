@@ -31,7 +31,7 @@ class Intake:
         self._answer_bytes: dict[tuple[str, WantsObjects], int] = {}
 
     def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
-        """The status and the reason if the device does not accept the request. `assigned`: None without its version."""
+        """The status and the reason if the device refuses the request, else None. `assigned` is None if the model version is missing."""
         try:
             self._check(submit, payload, assigned)
         except InvalidInput as exc:
@@ -147,7 +147,7 @@ class Intake:
         return last
 
     def answered(self, request: DeviceRequest, answer: ExitAnswer, outputs: Payload) -> None:
-        """Keep a frame's answer for unchanged frames, but not that of a similar input, whose error would spread."""
+        """Keep a frame's answer for later unchanged frames. An answer cached for a similar input is not kept, as its error would spread."""
         if self.streams is None or request.stream is None or request.filter_result is None:
             return
         if (answer.prediction is not None or outputs.frames) and request.task.reused != "cache-similar":

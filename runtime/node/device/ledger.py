@@ -18,17 +18,17 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Ledger:
-    """Plain data that the state machine changes, and its process saves."""
+    """The accounts and audit results of a device, as plain data. The state machine changes them, and its process saves them."""
 
     balance: accounts.Accounts = field(default_factory=accounts.Accounts)
     tallies: dict[str, dict[str, Tally]] = field(default_factory=dict)
-    """By version of a model, and by lossy choice."""
+    """Results of the audits, by model version and by lossy choice."""
     saved_at_s: float = 0.0
-    """By the wall clock."""
+    """Wall-clock time at which the ledger was saved."""
 
     def __post_init__(self) -> None:
         self.has_news = False
-        """Whether it should be saved soon."""
+        """Whether the ledger has changes that should be saved soon."""
         self._at_s: float | None = None
         self._goals: Goals | None = None
         self._charged_bytes = 0.0
@@ -56,7 +56,7 @@ class Ledger:
 
 
 def load_ledger(path: Path) -> Ledger:
-    """The ledger of the last run, with the time since then; a new one if the file is missing or damaged."""
+    """Load the ledger of the last run, and advance its accounts by the time since then. A missing or damaged file gives a new ledger."""
     if not path.exists():
         return Ledger()
     try:

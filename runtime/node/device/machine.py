@@ -68,10 +68,10 @@ class ObservedJob(Protocol):
     """The training job beside a device's requests, as policies see and control it."""
 
     def view(self, at_s: float) -> JobView | None:
-        """Its state; None without a job."""
+        """The state of the training job; None if there is no job."""
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
-        """Use the tau of a decision."""
+        """Apply the `tau` of a decision to the training job."""
 
 
 class DeviceMachine:
@@ -553,7 +553,7 @@ class DeviceMachine:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has not been used for a while, and saves energy."""
+        """Whether the device has not been used for a while, and so saves energy."""
         return self._rest_s == math.inf
 
     @property
@@ -563,7 +563,7 @@ class DeviceMachine:
         return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, waiting_until_s, self.node.next_tick_at_s)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status, with the ended requests and the edges. `request_id`: that of the question."""
+        """The node's status, with the ended requests and the edges. `request_id`: the id of the status query."""
         report = self.node.status(request_id, at_s)
         return msgspec.structs.replace(
             report,

@@ -50,7 +50,7 @@ class Observer:
         self._arrived_at_s = at_s
 
     def asked(self, observation: Observation, at_s: float) -> None:
-        """A policy gets this observation, so it counts for the trends."""
+        """Take over the trends of an observation. Called only for observations on which a decision is requested."""
         self.trends = observation.trends
         self._trends_at_s = at_s
 

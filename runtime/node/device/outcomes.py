@@ -37,12 +37,12 @@ ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
 MAX_KINDS = 300
-"""Clients may choose decisions, so without a limit they could fill memory, messages and the monitoring system. Further kinds count as
-requests of the variant `other`, without a place."""
+"""Largest number of kinds of requests that are counted separately. Clients may choose decisions, so without a limit they could fill memory,
+messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
 
 
 def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
-    """The meaning of an exit's output; None unless the model can have computed it."""
+    """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
     try:
         tensors = unpack(logits).tensors
     except MalformedMessage:
@@ -54,7 +54,7 @@ def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) ->
 
 
 def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitAnswer | None:
-    """The same for a request that wants a detector's objects."""
+    """Read the answer to a request that wants a detector's objects; None if the exit or the objects are invalid."""
     try:
         is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
     except MalformedMessage:
@@ -83,36 +83,36 @@ class Outcomes:
         self._heartbeat_joules = 0.0
 
     def pinged(self, at_s: float) -> None:
-        """The radio sends a heartbeat, which wakes it or keeps it awake."""
+        """Account for the radio energy of a heartbeat, which wakes the radio or keeps it awake."""
         if self._radio.power.radio_states.has_memory:
             self._heartbeat_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
 
     def accepted(self, request: DeviceRequest) -> None:
-        """A request pays for the heartbeats since the last one, whatever its decision."""
+        """Charge an accepted request with the energy of the heartbeats since the previous request, whatever its decision."""
         request.spent_joules += self._heartbeat_joules
         self._heartbeat_joules = 0.0
 
     def restart(self) -> None:
-        """An episode begins with an idle radio."""
+        """Reset the radio to idle and forget the energy of heartbeats, for a new episode."""
         self._radio.restart()
         self._heartbeat_joules = 0.0
 
     def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
-        """The radio sends the request's work."""
+        """Charge a request with the radio energy for sending its work, and note the server that gets it."""
         above = self._node.peers.of(request.task)
         request.sent_to = above.label if above is not None else ""
         request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
 
     def lost(self, request: DeviceRequest, at_s: float) -> None:
-        """The request's decision was lost. The energy of its computation still counts."""
+        """Charge a request with the energy that it has used so far, before it is decided again."""
         request.spent_joules = self.measure_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
 
     def backup_ended(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
-        """A backup gives no answer, because it has failed or is too late. What the device has computed of it still counts."""
+        """Charge the `overdue` request with the energy of its backup, which has failed or is too late to give the answer."""
         overdue.spent_joules += self._power.above_idle_joules(_busy_s(request.task, at_s))
 
     def refused(self, submit: Submit, status: Status, message: str, next_version: str) -> Outcome:
-        """The outcome of a request that was not accepted. One for another version has not failed, because its client repeats it."""
+        """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it."""
         self._node.counters["outdated" if next_version and status == "bad_input" else f"failed_{status}"] += 1
         return Outcome(
             request_id=submit.request_id,
@@ -129,7 +129,7 @@ class Outcomes:
     def ended(
         self, request: DeviceRequest, status: Status, message: str, answer: ExitAnswer | None, next_version: str, at_s: float
     ) -> Outcome:
-        """The outcome of an accepted request."""
+        """Count an accepted request that has ended, and build its outcome."""
         node = self._node
         task = request.task
         if task.answered_at_s:
@@ -213,13 +213,13 @@ def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> 
 
 
 def _rest_s(span: Span) -> float:
-    """The part of a node's dwell outside all other parts: handling messages."""
+    """The time that a node spent on handling messages: its dwell time minus all other known parts."""
     known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s
     return span.dwell_s - known_s
 
 
 def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
-    """The device's own intervals in order. Each ends where the next one begins."""
+    """Durations of the device's own parts of a request's latency, by name. Each part ends where the next one begins."""
     task = request.task
     instants = [("reuse", task.inspected_at_s)] if task.inspected_at_s else []
     instants += [
@@ -262,7 +262,7 @@ class EndedRequests:
             self._total_s += latency_s
 
     def decisions(self) -> tuple[DecisionCount, ...]:
-        """As in StatusReport."""
+        """Numbers of ended requests by model, variant, exit, computing tiers, decider and status."""
         return tuple(
             DecisionCount(
                 model=model,
@@ -277,5 +277,5 @@ class EndedRequests:
         )
 
     def latencies(self) -> LatencyCounts:
-        """As in StatusReport."""
+        """The histogram and the sum of the latencies of successful requests."""
         return LatencyCounts(numbers=tuple(self._latencies), total_s=self._total_s)

@@ -1,4 +1,4 @@
-"""The release for each request of a device, and with it the version of the model and the policy.
+"""Assign each request of a device to a release, which determines the model's version and the policy.
 
 A client prepares its input for one version, and names it. The device takes any version that it holds for its rollout, and each Outcome
 tells the client if the next request should have another. So clients follow the turns of a trial, and the change to a new release.
@@ -20,7 +20,7 @@ class Assigned(NamedTuple):
 
     hosted: HostedModel
     policy: DevicePolicy | None
-    """None if the release has none for this model."""
+    """The release's policy for this model; None if it has none."""
     turn: int | None
     """The number of the turn, if the request belongs to a trial."""
 
@@ -31,10 +31,10 @@ class Policies:
     def __init__(self, releases: Releases) -> None:
         self._releases = releases
         self._counted: tuple[object, int] = (None, 0)
-        """A candidate with a turn of its trial, and the requests that this turn has had."""
+        """The candidate release and the turn of its trial that are being counted, and the number of requests in that turn."""
 
     def assign(self, model: str, version: str, *, takes_turns: bool = True) -> Assigned | None:
-        """What the next request gets; None if the device does not serve this model in this version.
+        """The model and the policy for the next request; None if the device does not serve this model in this version.
 
         `version`: empty for any. Without `takes_turns`, the request is no part of a trial.
         """

@@ -25,29 +25,32 @@ class DeviceRequest:
     task: Task
     submit: Submit
     policy: DevicePolicy | None = None
-    """That of its release; None if the release has none for its model."""
+    """The policy of the request's release; None if the release has none for its model."""
     turn: int | None = None
-    """As in DecisionOrigin."""
+    """The number of the turn, if the request belongs to the trial of a candidate release."""
     input: Payload = NO_PAYLOAD
-    """Kept if the device may decide the request again."""
+    """The request's input, which is kept only if the device may decide the request again."""
     file_bytes: int = 0
     """Size of the input if it is a picture file; 0 if it is tensors."""
     tensor_bytes: int = 0
-    """As in Observation."""
+    """Size of the input if it is a picture that was given as tensors; else 0."""
     answer_bytes: int = 0
     """Expected size of a server's answer."""
     has_own_floats: bool = False
     """Whether the input has floats for a user's network. Those are not checked, because NaN may stand for a missing value."""
     max_similarity: float = 1.0
-    """As in Observation: the strictest of the limits of the device, the tenant and the request; 0 while traffic is used up."""
+    """Privacy limit: the largest SSIM with which the picture may be rebuilt from the data that is sent.
+
+    It is the strictest of the limits of the device, the tenant and the request, and 0 while the traffic budget is used up.
+    """
     stream: StreamName | None = None
     """Set if the input is a frame of a stream."""
     filter_result: FilterResult | None = None
     is_of_application: bool = False
-    """False for the requests of episodes."""
+    """Whether an application sent the request. False for the requests of episodes."""
 
     origin: DecisionOrigin | None = None
-    """None if the client decides."""
+    """The observation and the reason behind the decision; None if the request came with its client's decision."""
     asked_at_s: float = 0.0
     decided_at_s: float = 0.0
     deciding_s: float = 0.0
@@ -60,11 +63,11 @@ class DeviceRequest:
     has_stood_by: bool = False
     """Whether it has waited for a second chance after a refusal."""
     first_decision: Decision | None = None
-    """As in Outcome."""
+    """The request's first decision, if it was decided again; else None."""
     hedge_at_s: float = math.inf
-    """When the device begins to compute it, unless the answer has come."""
+    """When the device begins to compute the request itself, unless a server's answer has come."""
     overdue: DeviceRequest | None = None
-    """From then on, the request as it was before, which still waits for that answer."""
+    """Once the device hedges: a copy of the request as it was before, which still waits for the server's answer."""
 
     computes_on: tuple[bool, bool, bool] = (False, False, False)
     """Per tier, whether its decision gives the tier something to compute."""
@@ -80,7 +83,7 @@ class DeviceRequest:
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
 
     def clear_load(self) -> None:
-        """Its decision no longer gives work to any machine or link."""
+        """Forget the load that the request's decision put on machines and links."""
         self.above_s = ()
         self.computes_on = (False, False, False)
         self.uplink_bytes = self.wan_bytes = 0

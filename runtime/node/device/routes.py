@@ -29,7 +29,7 @@ SAFETY = 1.5
 
 
 class Routes:
-    """The routes of the device with these unfinished `requests`."""
+    """Views of a device's routes, and the choice among them. `requests`: the device's unfinished requests."""
 
     def __init__(self, node: NodeMachine, topology: Topology, requests: Mapping[int, DeviceRequest]) -> None:
         self._node = node
@@ -64,7 +64,7 @@ class Routes:
         return views[best], tuple(views)
 
     def choose_unseen(self, request: DeviceRequest, at_s: float) -> None:
-        """The same for a request whose client has decided it, so that nobody needs an observation."""
+        """Give a route to a request that came with its client's decision, and so needs no observation."""
         if self._chooses:
             self.choose(request, at_s)
 
@@ -115,7 +115,7 @@ class Routes:
         return decision
 
     def offloads(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
-        """A decision sends a request up. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
+        """Note an offloaded request. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
         task = request.task
         up = self._node.peers.up_for(task)
         if up is not None and up.heartbeat.is_unconfirmed:
@@ -195,7 +195,7 @@ class Routes:
         return node_view(edge, num_own)
 
     def _time_factor(self, server: NodeTelemetry, task: Task) -> float:
-        """A cost model that follows reported speeds has those of the home edge, so other servers are compared with that."""
+        """A server's time factor relative to the home edge, because a cost model that follows reported speeds has those of that edge."""
         home = (*self._node.speeds, server)[1]
         factor = server.time_factor_to(home, task.hosted.version)
         if server.tier == "cloud":
@@ -203,10 +203,10 @@ class Routes:
         return factor
 
     def _avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
-        """Tiers with another version of the model, and doubtful ones if the device itself could answer in time.
+        """The tiers to avoid: those with another version of the model, and doubtful ones if the device itself could answer in time.
 
-        A tier is doubtful if it has failed lately, as those in `avoided`. After a pause all are, unless there is time to notice their loss
-        and then compute, or a hedge would.
+        A tier is doubtful if it has failed lately, like those in `avoided`. After a pause all tiers are doubtful, unless there is time to
+        notice their loss and then compute, or the device would hedge.
         """
         task = request.task
         if avoided or up.heartbeat.is_unconfirmed:
@@ -236,7 +236,7 @@ def _may_pass_by(up: Connection, request: DeviceRequest) -> bool:
 
 
 def cloud_time_factor(manifest: Manifest) -> float:
-    """The full model's expected time in the cloud, over that on an edge. Only the simulators' manifests tell them apart."""
+    """The full model's expected time in the cloud, divided by its time on an edge. They differ only in the simulators' manifests."""
     whole = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1)
     edge_s = manifest.expected_s(replace(whole, cuts=(0, manifest.num_stages)), "edge")
     cloud_s = manifest.expected_s(whole, "cloud")

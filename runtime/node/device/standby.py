@@ -20,7 +20,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.task import Failed
 
 MAX_STANDING_BY = 4
-"""A further request displaces the one with the least time. So the heavier an overload is, the sooner clients hear of it."""
+"""Largest number of requests on standby. A further one displaces the one with the least time, so a heavy overload is reported sooner."""
 
 
 class Refused(NamedTuple):
@@ -31,7 +31,7 @@ class Refused(NamedTuple):
 
 
 class Standby:
-    """The refused ones among a device's unfinished `requests`."""
+    """Holds refused requests until a server has time for them. `requests`: the device's unfinished requests."""
 
     def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest]) -> None:
         self._node = node
@@ -54,7 +54,7 @@ class Standby:
         return True
 
     def forget(self, request_id: int) -> None:
-        """A request has ended, or is decided again."""
+        """Take a request off standby, because it has ended or is decided again."""
         if self._refused.pop(request_id, None) is not None:
             self.next_tick_at_s = min((find_end_s(each.request) for each in self._refused.values()), default=math.inf)
 

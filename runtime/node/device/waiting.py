@@ -25,7 +25,7 @@ LAST_SHARE = 0.1
 
 
 class WaitingRoom:
-    """The waiting ones among a device's unfinished `requests`, the most urgent first."""
+    """Holds undecided requests during an outage, the most urgent first. `requests`: the device's unfinished requests."""
 
     def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], hedging: Hedging) -> None:
         self._node = node

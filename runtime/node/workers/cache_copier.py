@@ -15,7 +15,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
 PAGE_PAUSE_S = 0.002
-"""Time between two looks whether the node has stored a page of the cache. Requests go first."""
+"""Time between two checks of whether the node has stored a copied page of the cache. Requests have priority."""
 
 
 class CacheCopier(JobThread[CopyCache, Copied]):

@@ -39,7 +39,7 @@ QUICK_S = 2e-3
 """Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
 2 ms delays a heartbeat by less than a link's jitter."""
 QUICK_BESIDE_OTHERS_S = 5e-4
-"""The same while other jobs run or wait. Longer ones go to the threads, so that they use several cores."""
+"""The limit that replaces QUICK_S while other jobs run or wait. Longer jobs go to the threads, so that they use several cores."""
 
 
 HANDOVER_S = 5e-3
@@ -58,7 +58,7 @@ class _Ran(NamedTuple):
     exit: int | None
     reference_s: float
     unsure: Payload | None = None
-    """As in Computed."""
+    """The packed answer of a cascade's model that was not confident enough; None if there is none."""
 
 
 class ComputeWorker:
@@ -72,7 +72,7 @@ class ComputeWorker:
         meter: SpeedMeter | None = None,
         niceness: int = 0,
     ) -> None:
-        """`meter` gets the durations of requests that run without a batch. `niceness`: of the threads."""
+        """`meter` gets the durations of requests that run without a batch. `niceness`: the nice value of the threads."""
         self._engines = engines
         self._meter = meter
         if any(engine.manifest.pictures for engine in engines.values()):
@@ -163,7 +163,7 @@ class ComputeWorker:
         return ComputedBatch(rows=tuple(rows), at_s=rows[-1].at_s)
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
-        """Each row waits for the decoding and encoding of all."""
+        """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows."""
         first = rows[0]
         if self._meter is not None and first.start < first.stop:
             self._meter.make_way()

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from drlctl.runtime.inference.engine import Engine
 
 PERIOD_S, PAUSE_FACTOR = 2.0, 20
-"""The pause between two checks is at least the first, and so many times the processor time of a check."""
+"""The shortest pause between two checks, in seconds and as a multiple of the processor time of a check."""
 
 
 @contextmanager

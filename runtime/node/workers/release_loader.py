@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 NUM_CHILD_ATTEMPTS = 4
-"""A node whose parent process waits for it gives up after so many, so that the parent can tell the reason."""
+"""Number of attempts after which a node gives up if its parent process waits for it, so that the parent can report the reason."""
 
 Job = LoadRelease | KeepRelease | Tick
 
@@ -54,7 +54,7 @@ class Configurator(Protocol):
     """Makes a node's configuration from the description in a release, and knows its membership."""
 
     number: int
-    """Of the release from which the node has its configuration; 0 if it has the defaults."""
+    """Number of the release from which the node has its configuration; 0 if it has the defaults."""
 
     @property
     def controller(self) -> str:
@@ -109,16 +109,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._policies = policies
         self._configurator = configurator
         self.power: ComputePower | None = None
-        """As the device has measured it with its first model."""
+        """The power that the device has measured with its first model; None if it has not measured any."""
         self.has_resumed = False
         """Whether the node has started with the release that it used last."""
         self._risky: set[ReleaseRef] = set()
         """The releases that have brought a model or code."""
         self._unkept: ReleaseRef | None = None
-        """The one in use, while some of its files wait for room on the disk."""
+        """The release in use, while some of its files wait for room on the disk; else None."""
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
-        """Of the files of the releases that were loaded."""
+        """The hashes of the files of each release that was loaded."""
         place, key = split_address(config.controller)
         name = sha256((key or place).encode()).hexdigest()[:16]  # a controller's key stays when its address changes
         self.record = ReleaseRecord(self._store.directory / f"{config.tier}-{name}.json")
@@ -134,7 +134,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().submit(job)
 
     def tick(self, at_s: float) -> None:
-        """Write what is due, in the thread."""
+        """Let the thread write the release record and any unsaved files, if that is due."""
         if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
 
@@ -150,7 +150,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def first(self) -> ReleaseLoaded | None:
         """The release with which the node starts: the one that it used last, or else the controller's.
 
-        None without a controller. The node waits for it, and tells log and controller why.
+        Returns None without a controller. Otherwise it waits for the release, and reports failures to the log and the controller.
         Raises OtherConfiguration, and InvalidRelease in a child process that has failed NUM_CHILD_ATTEMPTS times.
         """
         if not self._config.controller:

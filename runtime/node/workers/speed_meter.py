@@ -25,13 +25,13 @@ from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 log = logging.getLogger(__name__)
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 15.0, 60.0
-"""The pause between two measurements doubles between these.  The first is short, because a host is often busy when a node starts."""
+"""First and longest pause between two measurements; it doubles.  The first is short, because a host is often busy when a node starts."""
 PAUSE_FACTOR = 100
-"""The longest pause is also at least so many times the duration of a measurement."""
+"""The longest pause is also at least this multiple of a measurement's duration."""
 NUM_FULL = 2
-"""Later measurements are single runs, and so are those of a node in use, because a full one occupies a small device for seconds."""
+"""Number of full measurements, which occupy a small device for seconds.  Later ones are single runs, as are those of a node in use."""
 SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
-"""A server or device in use that is so many times slower than it once was runs the model after each such pause."""
+"""A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or DEVICE_CHECK_S on a device."""
 
 
 @dataclass(slots=True)
@@ -40,11 +40,11 @@ class _Version:
     estimate: SpeedEstimate = field(default_factory=SpeedEstimate)
     measured_at_s: float = -math.inf
     pause_s: float = 0.0
-    """0 until it has been measured."""
+    """Pause before the next measurement; 0 until the version has been measured."""
     fastest: Speed | None = None
-    """Of its measurements."""
+    """The fastest speed that was measured for this version."""
     num_full: int = 0
-    """Measurements of all variants and stages."""
+    """Number of full measurements so far, which run all variants and stages."""
     is_check: bool = False
     """Whether its next measurement is only one run."""
     has_fallback: bool = False
@@ -82,9 +82,9 @@ class SpeedMeter:
         self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake, niceness=niceness)
         self._check_s = DEVICE_CHECK_S if tier == "device" else CHECK_S
         self.begin_at_s = -math.inf
-        """It measures nothing before this time."""
+        """The time before which no measurement starts."""
         self._first, self._repeated = Cancellation(), Cancellation()
-        """For the first measurements of versions, and for the latest repeated one."""
+        """Cancellations: one for the first measurements of all versions, and one for the latest repeated measurement."""
         self._is_measuring = False
         self._computed_at_s = -math.inf
 
@@ -95,11 +95,11 @@ class SpeedMeter:
         self._thread.close()
 
     def make_way(self) -> None:
-        """A request begins.  That ends a repeated measurement, because each would slow the other down."""
+        """Cancel a repeated measurement because a request begins.  Each would slow the other down."""
         self._repeated.cancel()
 
     def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool, is_whole: bool = True) -> None:
-        """As `SpeedEstimate.add`."""
+        """Add the timings of a request's stages and decoding to the speed estimate of the engine's model version."""
         at_s = time.perf_counter()
         if stages.reference_s:
             self._computed_at_s = at_s

@@ -9,11 +9,11 @@ import statistics
 from collections import deque
 
 NUM_KEPT = 5
-"""Durations of each kind of which the median counts."""
+"""Number of recent durations whose median is compared, kept separately for one thread and for several."""
 NUM_FIRST = 3
-"""Runs of each kind before the first choice."""
+"""Number of runs with one thread, and with several, before the first choice."""
 TRY_EVERY = 50
-"""One of so many runs is of the slower kind."""
+"""Every n-th run uses the slower option, to measure it again."""
 
 
 class ThreadChoice:

@@ -1,4 +1,4 @@
-"""Right and wrong answers of single inputs that agree with the shares in a table."""
+"""Synthetic right and wrong answers for single inputs, consistent with the accuracies and exit rates in a table."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ NUM_INPUTS = 5000
 def make_answers(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
     """(for each exit a character per input: 1 right, 0 wrong; a digit per input: the exit at which it leaves).
 
-    Inputs are in the order in which they leave.  At each exit, those that leave there, those that go on and those that have gone each
-    have their own share of right answers.  Which ones of them are right is arbitrary.
+    Inputs are ordered by the exit at which they leave.  At each exit, three groups have their own share of right answers: the inputs that
+    leave there, later, and earlier.  Within a group, the choice of right answers is arbitrary.
     """
     ends = np.rint(np.minimum(np.cumsum([each.leaves for each in exits[:-1]]), 1.0) * NUM_INPUTS).astype(int)
     bounds = [0, *ends.tolist(), NUM_INPUTS]

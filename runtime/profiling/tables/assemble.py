@@ -20,9 +20,9 @@ from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShare
 from drlctl.runtime.profiling.tables.published import read_table
 
 MOST_EXITS = 10
-"""Exits are digits in a profile."""
+"""Limit on the number of exits, because a profile stores an exit as one digit."""
 _LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
-"""Has no effect, because scenarios for tables must have links of their own."""
+"""A placeholder link.  It has no effect, because scenarios for tables must have links of their own."""
 
 
 def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:

@@ -1,4 +1,4 @@
-"""CSV files with the place of every row, so that errors can name the line and the column."""
+"""Reading of CSV files.  Each row keeps its file and line, so that errors can name the line and the column."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from drlctl.runtime.messages import Tier
 
 
 class TableConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A table, and what of it to read."""
+    """A table of measurements, and the rows and columns to read from it."""
 
     file: FilePath
     """CSV file, possibly compressed with gzip."""
@@ -47,7 +47,10 @@ class TablesFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 def load_tables(path: Path, model: str = "") -> tuple[TableConfig, ...]:
-    """The tables that a file is or describes.  `model`: see TableConfig.  Raises InvalidConfig for a wrong description."""
+    """The tables that a TOML file describes, or the one table of any other file.
+
+    `model` selects the model if a table has several, and else names it.  Raises InvalidConfig for a wrong description.
+    """
     if path.suffix != ".toml":
         return (TableConfig(file=str(path), model=model),)
     tables = decode_config(load_toml(path), TablesFile, str(path)).tables

@@ -13,13 +13,13 @@ class ExitShares(msgspec.Struct, frozen=True):
     """The answers of one exit."""
 
     accuracy: float
-    """Share of all inputs that it answers right."""
+    """Share of all inputs that this exit answers correctly."""
     leaves: float = 0.0
     """With early exits: share of all inputs that leave here.  The last exit answers all others."""
     leaving_accuracy: float | None = None
-    """Share of right answers among these.  Default: `accuracy`."""
+    """Share of right answers among the inputs that leave here.  Default: `accuracy`."""
     staying_accuracy: float | None = None
-    """Share that would be right among those that go on.  Default: as among all that do not leave here."""
+    """This exit's accuracy on the inputs that continue to later exits.  Default: its accuracy on all inputs that do not leave here."""
 
 
 class BlockMeasurement(msgspec.Struct, frozen=True, kw_only=True):

@@ -105,7 +105,7 @@ def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
 _PORTEND_TIERS = {"device": "a1.medium", "edge": "m4.large", "cloud": "g4dn.xlarge"}
 """The machines of the paper's Fig. 3."""
 _PICKLE_BYTES = 871
-"""What Python's pickle adds to a tensor."""
+"""Bytes that Python's pickle adds to a tensor."""
 
 
 def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:

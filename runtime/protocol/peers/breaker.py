@@ -54,7 +54,7 @@ class Breakers:
 
     def __init__(self) -> None:
         self._breakers: dict[Tier, Breaker] = {}
-        """Of tiers where requests have failed since the last answer."""
+        """Breakers of the tiers where requests have failed since the last answer."""
 
     def failed(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
@@ -66,7 +66,7 @@ class Breakers:
             self._breakers.pop(tier, None)
 
     def reported(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
-        """Reports arrived. A lost tier that has sent one since is back."""
+        """Close the breaker of each lost tier that has sent a report since its loss."""
         if self._breakers:
             for node in nodes:
                 breaker = self._breakers.get(node.tier)

@@ -15,7 +15,7 @@ class CloudChoice:
         self._patience_s = FIRST_PATIENCE_S
 
     def choose(self, addresses: tuple[str, ...], works: bool, at_s: float) -> str:
-        """One of the addresses of all clouds; empty without any. If the site prefers another one now, all edges change to that."""
+        """The cloud address to use now; empty if there is none. If the preferred (first) address changes, every edge switches to it."""
         if not addresses:
             return ""
         if addresses[0] != self._preferred or self._address not in addresses:

@@ -39,15 +39,15 @@ class Connection:
         bytes_of: BytesOf = sealed_bytes,
         sender: str | None = None,
     ) -> None:
-        """`sender`: as in Ping."""
+        """`sender`: this node's name in pings, by which the receiver chooses the link to emulate."""
         self._sender = sender
         self.name = name
         self.estimate = LinkEstimate()
         self.heartbeat = Heartbeat(period_s, timeout_s)
         self.others_load = 0.0
-        """As in the last Pong."""
+        """Seconds of work per second that other senders offer to the node, from its last Pong."""
         self.others_shares: tuple[float, ...] = ()
-        """The same, like the next."""
+        """For the node and each one above it, the share of its recent requests that came from other nodes, from the last Pong."""
         self.num_others = 0
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         self._bytes_of = bytes_of
@@ -60,7 +60,7 @@ class Connection:
         self._acknowledged: tuple[float, int, float] | None = None
         """Backlog, number of waiting jobs and time of the last acknowledgement, if that is newer than the last Pong."""
         self._leaving: Literal["no", "yes", "released"] = "no"
-        """Whether the node will stop, and whether it knows that it has no more work of this node."""
+        """Whether the node will stop; "released" once it has been told that it has no more work from this node."""
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
@@ -77,20 +77,20 @@ class Connection:
         return sorted((each for one in (self, *self.on_same_link) for each in one._on_the_way.values()), key=lambda each: each.sent_at_s)
 
     def leading_to(self, name: bytes) -> Connection:
-        """A new connection over the same link. Its pings go on counting, so that a late Pong matches none of them."""
+        """A new connection to `name` over the same link. It continues the ping numbers, so that a late Pong matches none of its pings."""
         connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, name, self._bytes_of, self._sender)
         connection._sequence = self._sequence
         return connection
 
     def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
-        """Take work before the first heartbeat, because the node has just reported this in another way."""
+        """Make the node usable before the first heartbeat, from a Pong that arrived in another message, such as an Offer."""
         self._store(pong, at_s)
         link_estimate.on_pong(self.estimate, round_trip_s, was_alone=True)
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
         self.heartbeat.lost_at_s = at_s + self.heartbeat.timeout_s + round_trip_s
 
     def restart(self, client: int, *, is_guest: bool) -> None:
-        """A client starts an episode, and the rate is measured again. Unless it is a guest, nothing from before counts for the rate."""
+        """Measure the rate again for a client's new episode. Unless the client is a guest, earlier measurements are discarded."""
         self.estimate.is_current = False
         self.forget_transfers(client)
         if not is_guest:
@@ -274,7 +274,7 @@ class Connection:
         self._acknowledged = None
 
     def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
-        """The node received the payload. `queue` as in Ack."""
+        """The node received the payload. `queue`: its backlog in seconds and its number of waiting jobs, if it reported them."""
         if queue is not None:
             self._acknowledged = (*queue, at_s)
             self.acknowledged_at_s[transfer_id] = at_s
@@ -347,7 +347,7 @@ class Connection:
 
     @property
     def last_telemetry(self) -> tuple[NodeTelemetry, ...]:
-        """As it came with the last Pong."""
+        """Telemetry of the node and of those above it, unchanged from the last Pong."""
         return self._nodes
 
     @property

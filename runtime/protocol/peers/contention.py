@@ -4,7 +4,7 @@
     its Pong              has this number, and the share of the jobs that came from other nodes than the receiver
     a device              multiplies the two
 
-Jobs tell of a rush only after it has begun. So a server also reports how many other nodes send it heartbeats.
+Job counts show a burst only after it has begun. So a server also reports how many other nodes send it heartbeats.
 
 Requests that clients send directly to a server do not count, so a device that is alone sees no contention.
 The compiled simulator compiles this module. Source: Little, A proof for the queuing formula L = lambda W, Operations Research 1961.
@@ -63,7 +63,7 @@ class NodeCount:
 
 
 def count_node(count: NodeCount, last_window: int, at_s: float) -> int:
-    """A heartbeat has arrived. Returns its window. `last_window`: that of the node's last one, or -1."""
+    """Count a node's heartbeat, and return the index of its window. `last_window`: the window of the node's previous heartbeat, or -1."""
     window = int(at_s / count.window_s)
     if window != count.window:
         count.number_before = count.number if window == count.window + 1 else 0
@@ -74,7 +74,7 @@ def count_node(count: NodeCount, last_window: int, at_s: float) -> int:
 
 
 def num_others(count: NodeCount) -> int:
-    """The nodes beside the one that was counted last."""
+    """Number of recently active nodes, not counting the one whose heartbeat came last."""
     return max(count.number, count.number_before, 1) - 1
 
 
@@ -91,7 +91,7 @@ def contention_of(
 
 
 def drain_backlog(backlog_s: float, age_s: float, others_load: float) -> float:
-    """What is left of a reported backlog. The server has worked since, and others have replaced `others_load` of that work."""
+    """Estimate the backlog `age_s` after its report. The server has worked since, while others added `others_load` seconds per second."""
     return max(0.0, backlog_s - age_s * max(0.0, 1 - others_load))
 
 

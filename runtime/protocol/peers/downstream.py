@@ -24,11 +24,11 @@ class _Node:
     pinged_at_s: float
     counted_at_s: float
     counted_s: float
-    """The part of all offered work that is its own, or came before `counted_at_s`."""
+    """Seconds of offered work that are not new load from others: this node's own work, and all work before `counted_at_s`."""
     jobs: RecentJobs
     others_load: float = 0.0
     window: int = -1
-    """That of its last heartbeat."""
+    """Index of the counting window of its last heartbeat."""
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
@@ -43,7 +43,7 @@ class Downstream:
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
         self.jobs = RecentJobs(MEMORY_PERIODS * period_s)
-        """Those of all nodes."""
+        """Recent jobs from all nodes below."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
 
     def is_node(self, peer: bytes, at_s: float) -> None:
@@ -66,24 +66,27 @@ class Downstream:
             contention.add_job(node.jobs, stay_s, at_s)
 
     def others_share(self, peer: bytes, at_s: float) -> float:
-        """The value for the Pong to a registered node."""
+        """Share of the recent jobs that came from nodes other than this registered one, for its Pong."""
         return contention.others_share(self.jobs, self._nodes[peer].jobs, at_s)
 
     def num_others(self, peer: bytes, at_s: float) -> int:
-        """Count a registered node that has sent a heartbeat, and return the value for its Pong."""
+        """Count the heartbeat of a registered node, and return the number of other active nodes for its Pong."""
         node = self._nodes[peer]
         node.window = contention.count_node(self._count, node.window, at_s)
         return contention.num_others(self._count)
 
     def forget_jobs(self) -> None:
-        """Earlier jobs count no more."""
+        """Reset the statistics of recent jobs."""
         if self.jobs.number:
             self.jobs = RecentJobs(self.jobs.memory_s)
             for node in self._nodes.values():
                 node.jobs = RecentJobs(self.jobs.memory_s)
 
     def others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
-        """The value for the Pong to a registered node. A probe follows a heartbeat at once, so it gets the same value."""
+        """Seconds of work per second that others have offered since a registered node's last heartbeat, for its Pong.
+
+        A probe follows a heartbeat at once, so it gets the same value.
+        """
         node = self._nodes[peer]
         if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT_S:
             node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)

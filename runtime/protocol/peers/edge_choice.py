@@ -24,7 +24,7 @@ from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.routes import Leg, finish_s
 
 ASK_S = 0.5
-"""Time between two questions to each edge. At the start, also the wait for the first edge of the configuration."""
+"""Time between two offer queries to each edge. At the start, also the wait for the first edge of the configuration."""
 MAX_UNANSWERED = 3
 """Questions without an answer after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
@@ -158,7 +158,7 @@ class EdgeChoice:
         return out
 
     def _wanted(self) -> list[bytes]:
-        """An edge that answers stays known without an announcement, because anybody can withdraw one."""
+        """Addresses of the edges to keep. An edge that answers is kept without an announcement, because anybody can withdraw one."""
         used = [edge.name for edge in self._peers.active]
         successors = [edge.successor for edge in self._peers.by_name.values()]
         answering = [edge.name for edge in self._peers.by_name.values() if edge.answers]
@@ -166,7 +166,7 @@ class EdgeChoice:
         return [address for address in addresses if address][:MAX_EDGES]
 
     def _checked(self, edge: Peer) -> Peer:
-        """The same edge with the present trust in it, which may change while the device runs."""
+        """Update whether the edge is trusted, which may change while the device runs, and return the edge."""
         edge.is_trusted = edge.name in self._listed or self._trusts(edge.name.decode())
         if not edge.is_trusted:
             edge.is_open = edge.answers = False
@@ -287,7 +287,7 @@ class EdgeChoice:
         return ""
 
     def _aliases(self, edge: Peer) -> list[Peer]:
-        """The same process at all its addresses."""
+        """All table entries that lead to the same process as this edge, one for each address."""
         if edge.offer is None:
             return [edge]
         return [other for other in self._peers.by_name.values() if other.offer is not None and other.offer.instance == edge.offer.instance]
@@ -346,7 +346,7 @@ class EdgeChoice:
 
 
 def _answer_s(edge: Peer) -> float:
-    """Expected seconds until it would answer a small request, by its last offer."""
+    """Expected seconds until the edge would answer a small request, according to its last offer."""
     nodes = edge.offer.load.nodes if edge.offer is not None else ()
     leg = Leg(delay_s=edge.round_trip_s / 2, backlog_s=nodes[0].backlog_s if nodes else 0.0)
     return finish_s(leg, 0.0, 0.0, SMALL_WORK_S) + leg.delay_s

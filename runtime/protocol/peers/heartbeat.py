@@ -21,7 +21,7 @@ QUIET_PERIODS, HURRIED = 2, 4
 BUSY_REQUESTS = 4.0
 """A device is busy while it has more requests than this in half of `idle_after_s`, as an exponential average."""
 PINGS_PER_PROBE = 5
-"""During a rest.  A probe takes about as many bytes as these pings."""
+"""Pings per probe while the connection rests.  A probe takes about as many bytes as these pings."""
 
 
 @dataclass(slots=True)
@@ -106,7 +106,7 @@ def take_probe(beat: Heartbeat, link: LinkEstimate, at_s: float) -> bool:
 
 
 def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """Until when a device is busy after a further request.  That time is infinite before its first request."""
+    """The time until which a device counts as busy after one more request.  `busy_until_s` is infinite before its first request."""
     memory_s = idle_after_s / 2
     if busy_until_s == math.inf:
         return at_s + memory_s
@@ -114,7 +114,7 @@ def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
 
 
 def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """The rest of a device that is not idle: about four gaps between requests, or 0 while it is busy."""
+    """Time between pings for a device that is not idle: about four gaps between requests, or 0 (no rest) while it is busy."""
     if at_s <= busy_until_s:
         return 0.0
     return 2 * idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
@@ -134,7 +134,7 @@ def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) ->
 
 
 def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
-    """Ping at once. The last rate counts as due for a probe, and not as older, because there is no better guess."""
+    """Ping at once. The last rate estimate is kept as the best guess, with its age capped at the point where a probe is due."""
     beat.next_ping_at_s = at_s
     link.is_current = False
     if link.measured_at_s > -math.inf:
@@ -146,6 +146,6 @@ def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
 
 
 def confirm_within(beat: Heartbeat, link: LinkEstimate, limit_s: float, at_s: float) -> None:
-    """A request cannot wait longer for an unconfirmed peer. That is lost then, but not before `patience_s`."""
+    """Declare an unconfirmed peer lost if it stays silent for `limit_s`, a request's longest wait, but not before `patience_s`."""
     if beat.is_unconfirmed:
         beat.lost_at_s = min(beat.lost_at_s, at_s + max(limit_s, patience_s(beat, link)))

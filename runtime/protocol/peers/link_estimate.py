@@ -18,7 +18,7 @@ PROBE_BYTES = 4096
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
 CONFIRM_AFTER_S = 0.25
-"""The same after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
+"""Replaces PROBE_AFTER_S after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
 UNKNOWN_RATE_BYTES_PER_S = 1e6
 """Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
 UNKNOWN_AGE_S = 1e3
@@ -29,7 +29,7 @@ JITTER_S = 0.05
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
 ANSWER_LASTS = 20.0
-"""A measurement of the way down counts for LARGE_LASTS_S and so many of its sending times. Then a request may try a slow link again."""
+"""A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times. Then a request may try a slow link again."""
 MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
 """Weights of a new time. Source: RFC 6298, 2011, section 2."""
 
@@ -59,15 +59,15 @@ class LinkEstimate:
     has_pinged: bool = False
     delay_s: float = 0.0
     round_trip_s: float = 0.0
-    """Mean of all pings."""
+    """Smoothed round-trip time of all pings."""
     deviation_s: float = 0.0
-    """Their mean deviation."""
+    """Mean deviation of the round-trip times."""
 
     acknowledged_at_s: float = -math.inf
     """When the last payload of any size was acknowledged."""
     last_bytes: float = 1.0
     last_s: float = 0.0
-    """Its sending time."""
+    """Sending time of the last acknowledged payload."""
     large_at_s: float = -math.inf
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
@@ -78,7 +78,7 @@ class LinkEstimate:
     answer_bytes: float = 0.0
     """Mean size of the large answers on the way down."""
     answer_s: float = 0.0
-    """Their mean sending time."""
+    """Mean sending time of the large answers."""
     answered_at_s: float = -math.inf
 
 
@@ -144,7 +144,7 @@ def forget_rate(link: LinkEstimate) -> None:
 
 
 def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
-    """Tell another connection over the same link all that payloads have shown. Its round trips remain its own."""
+    """Copy the estimates that come from payloads to another connection over the same link. It keeps its own round-trip times."""
     target.rate_bytes_per_s = source.rate_bytes_per_s
     target.measured_at_s = source.measured_at_s
     target.is_current = source.is_current

@@ -17,7 +17,7 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 MAX_ABANDONED = 4096
-"""Ids that are remembered: four times the largest `max_in_flight`."""
+"""Most abandoned request ids that are remembered: four times the largest `max_in_flight`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,16 +37,16 @@ class Peer:
     is_open: bool = False
     """Whether there is a connection. With keys, both sides have then proved theirs."""
     offer: Offer | None = None
-    """The latest one."""
+    """The edge's latest offer."""
     offered_at_s: float = 0.0
     answers: bool = False
     is_leaving: bool = False
     num_unanswered: int = 0
     round_trip_s: float = 0.0
     has_namesake: bool = False
-    """Whether another route's edge has told the same name."""
+    """Whether the edge of another route has reported the same name."""
     num_sent: int = 0
-    """Requests so far."""
+    """Number of requests sent to this peer."""
 
     @property
     def name(self) -> bytes:
@@ -55,7 +55,7 @@ class Peer:
 
     @property
     def label(self) -> str:
-        """The name of its route: the name that it has told, or its address if that would be ambiguous."""
+        """The name of the peer's route: the name in its offer, or its address if that name is unknown or ambiguous."""
         if self.offer is not None and not self.has_namesake:
             return self.offer.name
         return self.name.decode()
@@ -68,7 +68,7 @@ class Peer:
         return (self.offer.moved_to or "").encode()
 
     def send(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> Send:
-        """Give it the rest of a request, from `stage` on."""
+        """Send the peer the rest of a request, from `stage` on."""
         work = Work(
             request_id=request_id_of(task.request_id),
             client=client_of(task.request_id),
@@ -105,11 +105,11 @@ class Peer:
                 del self.abandoned[next(iter(self.abandoned))]
 
     def release(self, request_id: int) -> Task | None:
-        """Stop waiting for its answer. Returns the request; None if the peer does not have it."""
+        """Stop waiting for a request's answer. Returns the request; None if the peer does not have it."""
         return self.held.pop(request_id, None)
 
     def on_ack(self, ack: Ack, at_s: float) -> None:
-        """It has received a payload."""
+        """The peer has acknowledged a payload."""
         self.connection.on_ack(local_id(ack.client, ack.request_id), at_s, ack.queue)
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
@@ -125,11 +125,11 @@ class Peers:
         self.above = Peer(up) if up is not None else None
         """The peer that gets the stages of the next tier; None on the topmost node."""
         self.up = up
-        """Its connection."""
+        """The connection to `above`."""
         self.further: list[Peer] = []
         """The other edges to which a device sends requests."""
         self.active = self.routes
-        """The peers that get heartbeats: these, and former edges that still have requests."""
+        """The peers that get heartbeats: all routes, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
 
     @property
@@ -147,7 +147,7 @@ class Peers:
         return self.above
 
     def up_for(self, task: Task) -> Connection | None:
-        """Its connection."""
+        """The connection to the peer that gets a task's stages of the next tier; None if there is no such peer."""
         peer = self.of(task)
         if peer is None:
             return None
@@ -168,7 +168,7 @@ class Peers:
         self.further.append(peer)
 
     def _activate(self, peer: Peer) -> None:
-        """Estimates and failures from an earlier use are forgotten."""
+        """Make a peer active, and discard the link estimates and failures from any earlier use."""
         rest_s = self.up.heartbeat.rest_s if self.up is not None else 0.0
         peer.connection = peer.connection.leading_to(peer.name)
         peer.connection.heartbeat.rest_s = rest_s

@@ -111,7 +111,7 @@ class FairQueue:
         return item
 
     def keep(self, is_wanted: Callable[[Waiting], bool]) -> None:
-        """Remove all other jobs, without a charge."""
+        """Remove the jobs for which `is_wanted` is false, without charging their tenants."""
         for lane in self.lanes.values():
             lane.jobs = deque(item for item in lane.jobs if is_wanted(item))
             lane.waiting_s = sum(item.expected_s for item in lane.jobs)

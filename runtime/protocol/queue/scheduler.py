@@ -32,11 +32,11 @@ class Scheduler:
         self.pace = Pace(identity.has_fixed_times)
         self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
         self._started: dict[int, Run] = {}
-        """By worker."""
+        """Worker -> the run that it computes; the first row for a batch."""
         self._last_expected_s = 0.0
         self._sizes = PayloadSizes()
         self._alone_s: dict[Segment, float] = {}
-        """Of the keys of batches: the reference time of one row."""
+        """Batch key -> the reference time of one row."""
         self._above = list(zip(TIERS[TIERS.index(identity.tier) + 1 :], identity.slowdowns_above, strict=False))
         """The tiers above with their slowdowns, nearest first."""
 
@@ -112,7 +112,7 @@ class Scheduler:
             return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
 
     def finished(self, worker: int, at_s: float) -> None:
-        """The worker's job is done. The time of encoding alone has no expected duration, and tells nothing about the pace."""
+        """Record that the worker's job is done. A job that only encodes has no expected duration, so it does not update the pace."""
         started = self._started.pop(worker, None)
         if started is not None and started.start < started.stop:
             started_at_s, self._last_expected_s = self._queue.running[worker]
@@ -120,7 +120,7 @@ class Scheduler:
         self._queue.finished(worker)
 
     def cancel(self, task: Task) -> list[CancelRun]:
-        """Stop computing a task whose answer nobody needs. A batch goes on, and so does any job on an emulated or simulated tier."""
+        """Stop computing a task whose answer is no longer needed. Batches, and jobs on emulated or simulated tiers, are not stopped."""
         if self._identity.has_fixed_times:
             return []
         self._queue.drop(lambda request_id: request_id == task.request_id)
@@ -130,12 +130,12 @@ class Scheduler:
         return [CancelRun(task.worker)]
 
     def assume(self, speeds: Collection[Speed]) -> None:
-        """The node has these speeds for its models. Their mean is the pace while it has not computed lately."""
+        """Set the usual pace, which applies without a recent computation, to the geometric mean slowdown of the node's models."""
         if speeds and not self._identity.has_fixed_times:
             self.pace.assume(statistics.geometric_mean(speed.slowdown for speed in speeds))
 
     def resize(self, num_workers: int) -> None:
-        """Use so many workers from now on. Running jobs go on."""
+        """Change the number of workers. Running jobs continue."""
         self._queue.num_workers = num_workers
 
     def drop_client(self, client: int) -> None:
@@ -189,7 +189,7 @@ class Scheduler:
         return self._identity.slowdown * hosted.manifest.expected_s(decision, self._identity.tier)
 
     def expect_excess_s(self, at_s: float) -> float:
-        """The seconds by which a job like the last may take longer than the node's reported speed says; 0 if that job is not recent."""
+        """Seconds by which a job like the last one may exceed the time at the node's reported speed; 0 if that job is not recent."""
         if self._identity.has_fixed_times or not (self.is_busy or self.pace.least(at_s)):
             return 0.0
         return max(0.0, self.pace.last * (1 + self.pace.deviation) - self.pace.usual) * self._last_expected_s

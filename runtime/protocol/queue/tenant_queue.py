@@ -208,7 +208,7 @@ class TenantQueue:
         return self.refuse_if_late(tenant, expected_s, due_at_s, at_s)
 
     def refuse_if_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
-        """Admission control (runtime/protocol/admission.py)."""
+        """Admission control (runtime/protocol/admission.py): a Refusal if the job is expected to end too late, else None."""
         objective_s = self._tenants[tenant].deadline_s
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:
@@ -255,7 +255,7 @@ class TenantQueue:
         return min(rests_s) + max(0.0, ahead_s) / self.num_workers
 
     def _find_batched_share(self) -> float:
-        """The time of the waiting jobs in batches, over their time one by one. Neighbours in a lane with the same key form a batch."""
+        """Time of the waiting jobs in batches, divided by their time one by one. Adjacent jobs of a lane with one key form a batch."""
         if self._batching.max_batch == 1 or self._batch_s is None or not self._fair.waiting_s:
             return 1.0
         saved_s = 0.0

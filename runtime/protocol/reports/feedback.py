@@ -17,7 +17,7 @@ from drlctl.runtime.protocol.peers.heartbeat import next_multiple
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
 PINGS_PER_REPORT = 3
-"""Of a device that rests."""
+"""Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4

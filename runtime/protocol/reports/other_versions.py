@@ -7,14 +7,14 @@ from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.protocol.events import Note
 
 KEEP_S = 1.25 * IDLE_PERIOD_S
-"""A process is listed for so long after its last such message. Idle devices send one in each period."""
+"""A process is listed for this long after its last unreadable message. Idle devices send one in each period."""
 MAX_LISTED = 16
 MAX_NOTED = 1000
-"""So that others cannot fill the disk."""
+"""Most processes that are logged, so that others cannot fill the disk."""
 
 
 class OtherVersions:
-    """A sentence for each process, for the status. The log gets it once. Other threads may call `sentences`."""
+    """Keeps a status sentence about each process of another version, and logs it once. Other threads may call `sentences`."""
 
     def __init__(self, own: str) -> None:
         """`own`: the name of this process in the sentences."""
@@ -39,5 +39,5 @@ class OtherVersions:
         self._latest.pop(sender, None)
 
     def sentences(self, at_s: float) -> tuple[str, ...]:
-        """Who must be upgraded now."""
+        """One sentence for each recently heard process of another version, which says which side must be upgraded."""
         return tuple(sentence for sentence, heard_at_s in self._latest.copy().values() if at_s - heard_at_s <= KEEP_S)

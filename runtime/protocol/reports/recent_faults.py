@@ -8,7 +8,7 @@ from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.health import ProblemKind
 
 RECENT_S, LONGEST_S, ENOUGH_REQUESTS = 60.0, 3600.0, 20
-"""The requests of the last minute count. If they are fewer than enough, earlier ones count too."""
+"""The requests of the last RECENT_S count. If there are fewer than ENOUGH_REQUESTS, those of up to LONGEST_S ago count too."""
 FEWEST_FAULTS = 3
 FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
 REMEDIES = {
@@ -31,7 +31,7 @@ class RecentFaults:
         """The time of each change, and the counters after it."""
 
     def find(self, counters: Counter[str], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
-        """As in Condition. Call it once a second. `in_time`: the site's goal, which may allow more failures."""
+        """Kind of fault -> its description. Call it once a second. `in_time`: the site's goal, which may allow more failures."""
         recent = self._count_recent(counters, at_s)
         num_ended = self._count_ended(recent)
         num_failed = num_ended - recent["results"]

@@ -30,7 +30,7 @@ class StateNotes:
         """When a request was last refused because of overload; None without an overload."""
 
     def check(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
-        """What has changed since the last call."""
+        """Log notes about the changes in the counters since the last call."""
         notes = [*self._check_overload(counters, at_s), *self._check_failures(counters, at_s), *self._check_fallback(counters)]
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
             notes.append(Note(text="requests were tried elsewhere", details={"requests": num_again - self._num_again}))

@@ -18,7 +18,7 @@ LONG, SHORT = 32, 4
 LEAST_GAP_S, LEAST_RATE_BYTES_PER_S = 1e-4, 1e-6
 """Added to gaps and rates, because a geometric mean never leaves zero."""
 LARGEST_REPORT = 20.0
-"""Larger loads, and backlogs in seconds, count as this.  So one report of a broken edge does not stay in the mean for long."""
+"""Cap on loads, and on backlogs in seconds, so that one report of a broken edge does not stay in the mean for long."""
 
 
 def next_trends(before: Trends, gap_s: float, rate_bytes_per_s: float, edge_backlog_s: float, neighbours_load: float) -> Trends:

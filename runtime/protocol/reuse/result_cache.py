@@ -36,7 +36,7 @@ class RequestCache:
         self._cache = ResultCache(config) if config is not None else None
         self._by_similarity = config is not None and config.max_distance is not None
         self._sketchers: dict[str, Sketcher] = {}
-        """By `HostedModel.key`."""
+        """`HostedModel.key` -> the sketcher of that model's inputs."""
         for hosted in models.held.values():
             self.add(hosted)
 
@@ -72,7 +72,7 @@ class RequestCache:
         )
 
     def recall(self, task: Task, decision: Decision, stage: int, tier: Tier, at_s: float) -> Finished | None:
-        """The cached answer, also recorded in the task; None if there is none. The task then has the question under which to store it."""
+        """The cached answer, also recorded in the task; None if there is none. Sets `task.question`, the key for storing the answer."""
         if self._cache is None or task.fingerprint is None:
             return None
         task.question = question_of(task.hosted.manifest, decision, tenant=task.tenant, stage=stage, wants_objects=task.wants_objects)

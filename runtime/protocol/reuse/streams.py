@@ -26,7 +26,7 @@ class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
     confidence: float | None
     exit: int
     outputs: Payload = NO_PAYLOAD
-    """Only as a stream keeps it, and only if the client has asked for them."""
+    """The output tensors. Set only in the answer that a stream keeps, and only if the client has asked for them."""
 
 
 class StreamName(NamedTuple):

@@ -20,7 +20,7 @@ from drlctl.runtime.training.aggregation.update import Update
 WEAKEST_GAIN = 0.1
 """Power gain, relative to the mean, below which a client is silent: one in ten."""
 BITS = 32
-"""Of a value in an ordinary upload."""
+"""Bits per value in an ordinary upload."""
 
 
 def fade(num_clients: int, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
@@ -30,7 +30,7 @@ def fade(num_clients: int, rng: np.random.Generator) -> tuple[np.ndarray, np.nda
 
 
 def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, num_trained: int) -> tuple[Update, AirCost]:
-    """All that the server gets of a round's updates: the noisy mean of those that were sent, and the MODELLED durations."""
+    """The server's view of a round: the noisy mean of the updates that were sent, and the MODELLED durations."""
     gains, sends = fade(len(updates), rng)
     sent = [update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent]
     mean = weighted_mean(sent)

@@ -38,7 +38,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def credible_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
-    """Client -> the number of examples that counts as its weight, because a client may claim any number. `max_claim` as in FitJob.
+    """Client -> the number of examples that counts as its weight, because a client may claim any number.
+
+    A claim is capped at `max_claim` times the lower median of the other claims; 0 sets no cap.
 
     With K clients, the share of one is at most max_claim / (max_claim + K - 1) if the others have equal numbers.
     """

@@ -82,7 +82,7 @@ class CentralClient(RoleBase):
         return self._join_at_s
 
     def report(self, request_id: int, since_round: int) -> FitReport:
-        """`training` once the server has all examples."""
+        """The client's report. Its phase is `training` once the server has all examples, and `joining` before."""
         complete = self._num_held >= self._num_examples
         return FitReport(request_id=request_id, job=self._job.name, phase="training" if complete else "joining", round=0)
 

@@ -42,7 +42,7 @@ class ReceivedExamples:
         return Held(num=num, total=self._totals.get(client, 0))
 
     def all_held(self) -> dict[str, Held]:
-        """The same for every client that has sent examples."""
+        """Client -> its number of received examples and its total, for every client that has sent examples."""
         return {client: self.held(client) for client in self._segments}
 
     def add(self, client: str, first: int, total: int, segment: Examples) -> int:

@@ -48,7 +48,7 @@ def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], 
 
 
 def resumed(prepared: Prepared, folder: Path | None) -> Prepared:
-    """A server's answer to `Prepare`, with the weights and records of the folder's checkpoint if there is one. Raises InvalidCheckpoint."""
+    """`prepared` with the weights and records of the folder's checkpoint, if there is one. Raises InvalidCheckpoint."""
     if folder is None or not (folder / RECORDS_NAME).is_file():
         return prepared
     kept = _read_records(folder)

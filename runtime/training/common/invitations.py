@@ -79,7 +79,7 @@ class Invitations:
         self._job = ""
         self._terms = b""
         self._answers: dict[bytes, Enrolment] = {}
-        """By connection, the latest last. A device that starts again has another connection, so it is invited again."""
+        """Connection -> the device's answer, the latest last. A restarted device has another connection, so it is invited again."""
 
     def invite(self, session: bytes, invite: FitInvite) -> list[Instruction]:
         """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far."""

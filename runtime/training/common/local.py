@@ -132,7 +132,7 @@ class LocalTrainer:
         return len(self._labels)
 
     def steps_of_round(self, tau: int) -> int:
-        """The number of local steps: `tau`, or those of the job's epochs."""
+        """The number of local steps in a round: enough for the job's epochs if it sets them, else `tau`."""
         return self._spec.epochs * max(1, self.num_examples // self._spec.batch_size) or tau
 
     def run(self, weights: np.ndarray, num_steps: int, after: Callable[[str], None] = _continue, *, compare: bool = False) -> LocalResult:
@@ -226,7 +226,10 @@ class LocalTrainer:
         return own
 
     def _statistics(self, own: _Point, weights: np.ndarray, loss: float) -> GradientStatistics | None:
-        """Compare with the global weights, whose gradient on the same minibatch the first step has just computed."""
+        """Estimate rho and beta from the client's own weights and the global ones.
+
+        The first step has just computed the gradient at the global weights, on the same minibatch.
+        """
         gradient = flat.gradient_vector(self._network).copy()
         distance = float(np.linalg.norm((own.weights - weights)[: gradient.size].astype(np.float64)))
         if not 0.0 < distance < math.inf:

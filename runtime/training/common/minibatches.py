@@ -34,7 +34,7 @@ def step_seed(seed: int, step: int) -> int:
 
 @contextmanager
 def step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
-    """Seed torch's generator from `seed` and `step`, and use so many threads. Restores both afterwards.
+    """Seed torch's generator from `seed` and `step`, and set its number of threads. Restores both afterwards.
 
     The numbers equal those after `torch.manual_seed`, which also seeds absent devices and formats the call stack for each. On small
     networks that takes longer than the step.

@@ -36,7 +36,7 @@ LEAST_PROBABILITY = 1e-30
 
 
 def make_job_network(job: FitJob) -> nn.Module:
-    """The job's network with meaningless weights. Raises InvalidModel, also if it is not that of the job's model."""
+    """The job's network, before its weights are loaded. Raises InvalidModel, also if it differs from that of the job's model."""
     facts = job.model_facts
     network = make_network(job.network.factory, job.network.arguments, job.seed)
     if job.frozen_layers:
@@ -91,7 +91,7 @@ def layout_of(network: nn.Module) -> str:
 
 
 def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """The same network, which now takes pictures as uint8 [N, C, H, W]."""
+    """Add a hook so that the network takes pictures as uint8 [N, C, H, W], and return the network."""
     preprocess = _preprocessing(facts)
     keyword = facts.input_name
 
@@ -107,7 +107,7 @@ def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
 
 
 def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
-    """What runtime/inference/own_inputs.py does with the picture of a request."""
+    """A function that preprocesses pictures as runtime/inference/own_inputs.py does for a request."""
     if facts.pictures is None:
         return lambda values: values
     pictures = msgspec.convert(facts.pictures, PictureSpec)
@@ -125,7 +125,7 @@ def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
 
 
 def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """The same network, which now returns a list with the logits of each exit."""
+    """Add a hook so that the network returns a list with the logits of each exit, and return the network."""
 
     def convert(_module: nn.Module, _inputs: object, answer: Any) -> list[torch.Tensor]:
         tensors = list(name_tensors(answer).values())
@@ -139,7 +139,7 @@ def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
 
 
 def device_of(network: nn.Module) -> torch.device:
-    """Where the network's weights are."""
+    """The torch device that holds the network's weights."""
     return next(network.parameters()).device
 
 
@@ -150,7 +150,7 @@ def evaluation_batches(examples: Examples) -> Iterator[slice]:
 
 
 def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None) -> torch.Tensor:
-    """Those of the last exit, [N, C] on the CPU. `after` is called after each batch, and may raise to stop."""
+    """The logits of the last exit, [N, C] on the CPU. `after` is called after each batch, and may raise to stop."""
     network.eval()
     batches = []
     with torch.no_grad():
@@ -184,6 +184,6 @@ def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new
 
 
 def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
-    """bool [N]. An answer whose logit is not finite is wrong."""
+    """Which answers are right, bool [N]. An answer whose logit is not finite is wrong."""
     highest, answers = logits.max(dim=1)
     return np.asarray(highest.isfinite().numpy() & (answers.numpy() == labels))

@@ -23,11 +23,11 @@ WHOLE_BYTES = 2 << 20
 """Tensors up to this size stay in their message."""
 PART_BYTES = 256 << 10
 WINDOW_PARTS = 4
-"""Parts on the way. They delay a request by 0.08 s at 100 Mbit/s, and carry 35 MB/s with a round trip of 30 ms."""
+"""Most parts in flight. They delay a request by 0.08 s at 100 Mbit/s, and carry 35 MB/s with a round trip of 30 ms."""
 MAX_WEIGHTS_BYTES = 2 << 30
 """Limit for all tensors of one message. Memory is used only as the parts arrive."""
 STALLED_S = 60.0
-"""A transfer without progress is dropped after this time. A window needs it at 0.14 Mbit/s."""
+"""A transfer without progress is dropped after this time. A window of parts takes this long at 0.14 Mbit/s."""
 
 _Link = tuple[Source, bytes]
 
@@ -38,7 +38,7 @@ def pack_weights(tensors: Sequence[np.ndarray]) -> Payload:
 
 
 def _places(specs: Sequence[TensorSpec]) -> Iterator[tuple[int, slice]]:
-    """For each part, its tensor and its bytes there."""
+    """For each part, the index of its tensor and its slice of that tensor's bytes."""
     for index, spec in enumerate(specs):
         for start in range(0, raw_bytes(spec), PART_BYTES):
             yield index, slice(start, start + PART_BYTES)
@@ -59,7 +59,7 @@ class _Incoming:
     specs: tuple[TensorSpec, ...]
     moved_at_s: float
     number: int = 0
-    """Of the next part."""
+    """Number of the next expected part."""
     frames: list[memoryview] = field(init=False)
     rest: deque[tuple[int, slice]] = field(init=False)
 
@@ -140,7 +140,10 @@ class Parts:
         return replace(send, message=message, payload=payload, num_bytes=sealed_bytes(message, payload), sending_s=0.0)
 
     def _release(self, link: _Link, at_s: float) -> list[Send]:
-        """The next messages of the link's first transfer. The last waits for all parts, because without tensors it could overtake them."""
+        """The next messages of the link's first transfer.
+
+        The final message waits until all parts are taken, because it has no tensors and could overtake them.
+        """
         current = self._outgoing[link][0]
         current.moved_at_s = at_s
         sends = [current.rest.popleft() for _ in range(min(WINDOW_PARTS - current.num_under_way, len(current.rest) - 1))]

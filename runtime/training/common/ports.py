@@ -20,7 +20,7 @@ TRANSFER_BASE = NUM_REQUEST_IDS
 """First id of training transfers, above all ids of requests and probes."""
 
 WithPayload = Round | Contribution | Upload | Gossip | PeerState | SplitStep
-"""Messages that tensors follow. `Ports` sets their `request_id` to the id of the transfer."""
+"""Messages that carry tensors. `Ports` sets their `request_id` to the id of the transfer."""
 
 
 class Sending(NamedTuple):

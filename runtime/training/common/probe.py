@@ -1,6 +1,6 @@
 """Find out whether two hosts have the same code for a network, without sending its code or its weights.
 
-Both give it the same made-up weights and the same made-up example, and compare its answers.
+Both hosts give the network the same synthetic weights and the same synthetic example, and its answers are compared.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NUM_LOGITS = 8
 TOLERANCE = 1e-3
 """Share of the largest logit by which answers may differ, because processors round differently."""
 PERIOD = 65_537
-"""Made-up values repeat after so many. It is a prime, so that the rows of a matrix differ."""
+"""Period of the synthetic values. It is a prime, so that the rows of a matrix differ."""
 
 
 def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
@@ -48,7 +48,7 @@ def _as_weights(name: str, noise: np.ndarray) -> np.ndarray:
 
 
 def _as_input(noise: np.ndarray, dtype: str) -> np.ndarray:
-    """Integers other than bytes are 0 or 1, because they may be indices."""
+    """Convert noise to an input of this dtype. Integers other than bytes are 0 or 1, because they may be indices."""
     if np.dtype(dtype).kind == "f":
         return noise.astype(dtype)
     return ((noise + 1) * 127 if dtype == "uint8" else noise > 0).astype(dtype)

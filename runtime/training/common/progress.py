@@ -17,7 +17,7 @@ from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 MAX_MESSAGE_CHARS = 500
 REASONS_BYTES = 4000
-"""Room in a record for the reasons of all that it has left out."""
+"""Room in a round's record for the reasons why clients or attempts were left out."""
 REPORT_BYTES = MAX_HEADER_BYTES - 1024
 """Limit on the records in a report, which is a header without tensors. The session requests the rest after the last record it received."""
 
@@ -36,7 +36,7 @@ class ServerProgress:
         self.join_by_s = at_s + job.join_deadline_s
         """Deadline for joining. Training then begins with a quorum."""
         self.left_out: dict[str, str] = {}
-        """For the record of the current round."""
+        """Client or failed attempt -> why it was left out, for the record of the current round."""
         self.message = ""
         """The last error."""
         self.is_over = finished or (bool(records) and self._is_last(records[-1]))
@@ -72,7 +72,7 @@ class ServerProgress:
         self._requested_tau = min(tau, self._job.tau.max_tau)
 
     def decided_tau(self, otherwise: int) -> int:
-        """The requested tau if there is one and the job's rule is `decided`."""
+        """The requested tau if there is one and the job's rule is `decided`; else `otherwise`."""
         if self._requested_tau is None or self._job.tau.rule != "decided":
             return otherwise
         return self._requested_tau

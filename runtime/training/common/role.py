@@ -13,7 +13,7 @@ from drlctl.runtime.training.common.ports import Ports
 
 MAX_REASON_CHARS = 500
 SILENT = "it has sent no update in time"
-"""The reason of a missing client that has given none."""
+"""The reason recorded for a missing client that has given no reason itself."""
 REJOIN_S = 1.0
 """Interval between Joins of an idle client, in case the aggregator was restarted or a Round was lost."""
 AGAIN_S = 2.0

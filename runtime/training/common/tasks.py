@@ -30,10 +30,10 @@ EVALUATION = "evaluation"
 
 
 class Hardware(NamedTuple):
-    """On what a client trains."""
+    """The hardware on which a client trains."""
 
     device: str = "cpu"
-    """As torch names it."""
+    """Name of the torch device."""
     threads: int = 1
 
 
@@ -83,7 +83,7 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     """The node is ready for the job, or has an error."""
 
     number: int = 0
-    """As in `Prepare`."""
+    """Number of the start request that this result answers (`Prepare.number`)."""
     num_examples: int = 0
     num_parameters: int = 0
     weights: np.ndarray | None = None
@@ -105,9 +105,12 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     classes: bytes = b""
     hardware: str = ""
     left_out: list[str] = msgspec.field(default_factory=list)
-    """These four are as in FitReady."""
+    """Lines about the files and folders of its own data that a client does not read.
+
+    This and the three fields above go into FitReady: the number of held-back examples, one bit per class, and the client's hardware.
+    """
     first_weights: np.ndarray | None = None
-    """Those of the job's model, also after a restart. Only at the server of a federated job."""
+    """The original weights of the job's model, even after a restart. Only at the server of a federated job."""
 
 
 class Save(TrainingTask, frozen=True, kw_only=True):

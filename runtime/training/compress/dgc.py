@@ -61,7 +61,10 @@ class DeepGradientCompression(UpdateCompressor):
         return CompressorState(num_elements=num_elements, residual=zeros, momentum=zeros)
 
     def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
-        """See `UpdateCompressor.compress`. `state.round_number` determines the density."""
+        """Compress float32 [n] at the density of `state.round_number`. Use the returned state once the message is sent.
+
+        Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
+        """
         check_update(vector, state)
         velocity = np.float32(self._momentum) * state.momentum + vector
         accumulated = state.residual + velocity
@@ -74,7 +77,7 @@ class DeepGradientCompression(UpdateCompressor):
         return compressed, after
 
     def for_rounds(self, num_rounds: int) -> DeepGradientCompression:
-        """A warm-up stage is 1/90 of the rounds, between 1 and `MAX_ROUNDS_PER_STAGE`."""
+        """A copy for a job of `num_rounds` rounds. Each warm-up stage lasts 1/90 of them, between 1 and `MAX_ROUNDS_PER_STAGE` rounds."""
         adapted = copy.copy(self)
         adapted._rounds_per_stage = min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE)
         return adapted

@@ -167,7 +167,11 @@ class ErrorFeedback(UpdateCompressor):
         return CompressorState(num_elements=num_elements, residual=np.zeros(num_elements, dtype=np.float32))
 
     def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
-        """See `UpdateCompressor.compress`. The residual is the difference from the vector that the receiver will decode."""
+        """Compress float32 [n] plus the residual. Use the returned state once the message is sent.
+
+        The new residual is the difference from the vector that the receiver will decode.
+        Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
+        """
         check_update(vector, state)
         corrected = vector + state.residual
         check_finite(corrected)

@@ -119,7 +119,7 @@ class Qsgd:
         return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack(signed.astype(np.uint8), self._bits)))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
-        """Norm times level over s. No value exceeds the norm."""
+        """Decode each value as its bucket's norm times its level, divided by the number of levels. No value exceeds the norm."""
         check_received(compressed, self.num_frames)
         parameters_of(compressed.header, AsIs)
         scales = read_floats(compressed.frames[0], num_buckets(num_elements, self._bucket))
@@ -161,7 +161,7 @@ class Sign:
         return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack((vector < 0).view(np.uint8), 1)))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
-        """Plus or minus the bucket's scale."""
+        """Decode each value as plus or minus its bucket's scale."""
         check_received(compressed, self.num_frames)
         parameters_of(compressed.header, AsIs)
         scales = read_floats(compressed.frames[0], num_buckets(num_elements, self._bucket))

@@ -29,7 +29,7 @@ class _Sparsifier:
         self.num_frames = 1 + self._values.num_frames
 
     def num_kept(self, num_elements: int) -> int:
-        """k = ceil(density n)."""
+        """The number of elements to keep: k = ceil(density n)."""
         return min(num_elements, math.ceil(self.density * num_elements))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
@@ -60,7 +60,7 @@ class LargestK(_Sparsifier):
     """
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
-        """Among equal magnitudes, the first are kept."""
+        """Encode the k largest magnitudes. Among equal ones, the first are kept."""
         mask = largest(vector, self.num_kept(vector.size))
         return self._write(mask, vector[mask], rng)
 
@@ -73,7 +73,7 @@ class RandomK(_Sparsifier):
     """
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
-        """Raises InvalidTensor if a scaled value exceeds float32."""
+        """Encode k random elements, scaled by n/k. Raises InvalidTensor if a scaled value exceeds float32."""
         kept = self.num_kept(vector.size)
         mask = np.zeros(vector.size, dtype=np.bool_)
         mask[rng.choice(vector.size, kept, replace=False, shuffle=False)] = True

@@ -22,7 +22,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     train: Examples
     """The clients' examples."""
     test: Examples
-    """Of a client's own data, the examples that it holds back."""
+    """The test split. With a client's own data, these are the examples that the client holds back."""
     partition: Partition
     """Empty for a client's own data."""
 

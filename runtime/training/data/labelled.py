@@ -71,7 +71,7 @@ def _choose_finder(facts: ModelFacts) -> Finder:
 
 
 def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
-    """The numbers of these classes in the job, int64 [N]. If no class is called by a number, a number is an index.
+    """The job's index of each class name, int64 [N]. A numeric name is read as an index, unless the job has numeric class names.
 
     Raises InvalidDataset for other names.
     """
@@ -101,7 +101,7 @@ def _divided(examples: Examples, is_held_back: Iterable[bool]) -> Labelled:
 
 
 def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
-    """A model of pictures also takes the floats that its network does."""
+    """Raise InvalidDataset unless the examples fit the model's input. A picture model also accepts its network's float input."""
     inputs = examples.array
     _, *sides = facts.input.shape
     fitting = {(tuple(sides), facts.input.dtype)}
@@ -169,7 +169,7 @@ def _of_arrays(file: Path, spec: DataSpec) -> Labelled:
 
 
 def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
-    """Each item is read once. Its index decides whether it is held back, because random changes may give it other values."""
+    """Read each item of a torch Dataset once. Its index decides whether it is held back, because augmentation may change its values."""
     dataset = import_factory(factory)()
     items = (dataset[index] for index in range(len(dataset)))
     pairs = [(_as_array(value, facts), label if isinstance(label, str) else int(label)) for value, label in items]
@@ -191,7 +191,7 @@ def _as_array(value: Any, facts: ModelFacts) -> np.ndarray:
 
 
 def _numbered(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:
-    """A label is a name, or an index of the data's own classes; if they name none, of the job's."""
+    """The job's class index of each label. A label is a name, or an index into the data's own classes, or else into the job's."""
     classes = own_classes or spec.classes
     if wrong := [label for label in labels if not isinstance(label, str) and not 0 <= label < len(classes)]:
         raise InvalidDataset(f"{source} has the label {wrong[0]}, expected 0..{len(classes) - 1} for {_some(classes)}")

@@ -29,7 +29,7 @@ from drlctl.runtime.training.tau.adaptive import combine_estimates
 RELEASES_NAME = "releases.json"
 
 AIR_SEED = 1
-"""Distinguishes the random numbers of the modelled air from others of the job."""
+"""Combined with the job's seed, so that over-the-air aggregation has its own random numbers."""
 
 _Releases = dict[Annotated[float, msgspec.Meta(gt=0, le=1)], Annotated[int, msgspec.Meta(ge=0)]]
 

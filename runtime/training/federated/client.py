@@ -20,9 +20,9 @@ from drlctl.runtime.training.federated.tasks import CancelLocal, LocalDone, Loca
 from drlctl.runtime.transport.codecs.payload import Payload
 
 ALIVE_S = 4.0
-"""Interval between the signs of life of a client that trains on its own data."""
+"""Interval between the keep-alive Joins of a client that trains on its own data."""
 FIRST_JOIN_S = 0.2
-"""Interval between its Joins before its first round. Its server starts after it, and misses those that come earlier."""
+"""Interval between Joins before the first round of a job on own data. The server starts later, and misses the earlier Joins."""
 
 
 class FederatedClient(RoleBase):
@@ -159,7 +159,7 @@ class FederatedClient(RoleBase):
         return self._send(self._describe(done, at_s), done.payload, at_s)
 
     def _describe(self, done: LocalDone, at_s: float) -> Contribution:
-        """The message that an update's payload follows."""
+        """The Contribution message that carries an update's payload, with the round's measurements."""
         assert done.header is not None
         joules = self._ports.joules(done.compute_s, self._sent_bytes, self._sending_s)  # `_sending_s` is of the last update
         measured = {"dwell_s": at_s - self._arrived_at_s, "compute_s": done.compute_s, "joules": joules}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from drlctl.runtime.messages import JobView, Round
 
 TAU_VALID_S = 1.0
-"""A tau is due in every round, and again after this time. So the next round gets one that fits the link and the load at its beginning."""
+"""A decision on tau is due in every round, and again after this time, so that the next round's tau fits the current link and load."""
 
 
 class ClientJobView:

@@ -65,7 +65,7 @@ class RoundState:
         self.config = config
         self.phase: Phase = "open"
         self.num_refused: Counter[str] = Counter()
-        """By `Refusal`."""
+        """`Refusal` -> number of updates refused for that reason."""
         self._accepted: dict[str, Update] = {}
         self._answered: set[str] = set()
 

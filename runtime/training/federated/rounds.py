@@ -1,4 +1,4 @@
-"""One federated round at a time among the clients below: send weights, and collect updates until a quorum or the deadline.
+"""Runs federated rounds one at a time: sends weights to the clients, and collects their updates until a quorum or the deadline.
 
 join ──► [joined] ──open──► [open] ──closed──► take ──► Collected
                               │ Contribution ─Ack─► Decode ─► Decoded ─► RoundState
@@ -32,7 +32,7 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 RoundsPhase = Literal["idle", "open", "closed", "failed"]
 
 WITHOUT_STEPS = ("only", "compare")
-"""The kinds of scoring that take the place of local steps. All clients are asked."""
+"""Kinds of scoring round in which clients only evaluate and take no local steps. Such a round goes to all joined clients."""
 ABSENT_S = 20.0
 """In a job on the clients' own data, rounds do not wait for a device that has been silent for so long."""
 
@@ -44,13 +44,13 @@ class Member:
     peer: bytes = b""
     num_examples: int = 0
     alive_at_s: float = 0.0
-    """Arrival of its last Join or contribution."""
+    """Arrival time of the client's last Join or contribution."""
     sent_at_s: float = 0.0
     """Time at which the weights of the current round were sent."""
     heard_at_s: float = 0.0
     """Arrival of the contribution to the current round; 0 before."""
     base_digest: str = ""
-    """Digest of the base that the client has, as far as known."""
+    """Digest of the frozen base model that the client is known to have."""
     timer: RetransmissionTimer = field(default_factory=lambda: RetransmissionTimer(AGAIN_S))
     """Retry timer for the weights of the current round."""
 
@@ -66,7 +66,7 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
     clients: tuple[str, ...]
     missing: tuple[str, ...]
     left_out: dict[str, str]
-    """As in RoundRecord."""
+    """Client -> reason why the round has no update from it."""
     refused: dict[str, int]
     loss: float
     compute_s: float
@@ -107,11 +107,11 @@ class Rounds:
         self._open: _OpenRound | None = None
         self._has_edges = job.architecture == "hierarchical" and not is_edge
         self._notices_absence = job.data.is_own and not self._has_edges
-        """Only devices send signs of life."""
+        """Whether rounds stop waiting for silent clients. Only devices send heartbeats; edges do not."""
         self._attempts = (0, 0)
         """(finished rounds, attempts at the next)."""
         self.base: BaseModel | None = None
-        """Sent with a round to clients that do not have it."""
+        """The frozen base model. It is sent along with a round to clients that do not have it."""
 
     # ------------------------------------------------------------ joined clients
 
@@ -257,7 +257,10 @@ class Rounds:
         self._leave_out_absent(heard_at_s)
 
     def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
-        """A client will not send an update. It may lack the base. An edge that aggregates also says so for each of its devices."""
+        """Record that a client will send no update, perhaps because it lacks the base model.
+
+        An edge aggregator also sends a Declined on behalf of each of its devices that declines.
+        """
         if declined.client in self._members and not self.only_scores:
             self._members[declined.client].base_digest = ""
         if self._open is not None and declined.round == self._open.state.config.round:
@@ -391,7 +394,7 @@ class Rounds:
 
 
 def _weigh(update: Update, num_examples: int) -> Update:
-    """The update with another number of examples."""
+    """Copy the update with `num_examples` as its number of examples."""
     return msgspec.structs.replace(update, header=msgspec.structs.replace(update.header, num_examples=num_examples))
 
 

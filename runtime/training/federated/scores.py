@@ -9,7 +9,7 @@ from drlctl.runtime.messages import Tally
 
 
 def pooled(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:
-    """(accuracy, mean loss) over the examples of all these clients; None for both without any."""
+    """Return (accuracy, mean loss) over the examples of all tallies, or (None, None) if there are no examples."""
     total = sum(tally.num_examples for tally in tallies)
     if not total:
         return None, None

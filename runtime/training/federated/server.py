@@ -6,9 +6,9 @@ a round:  open ─► closed ─► Aggregate ─► Aggregated ─► next
 The next round begins as soon as there are new weights, so clients train while the server evaluates. It waits for the evaluation if that
 affects the round: in jobs with a target accuracy, and if tau is decided with the loss as an input.
 
-If clients have their own data, they evaluate: each Round asks for a Score of its weights, so a record is complete one round later.
-Where the server would wait for the evaluation, and after the last round, a Round asks for nothing else.
-Then one more Round has the job's first weights, so that each client compares old and new on the same examples, also one that came late.
+If clients have their own data, they do the evaluation. Each Round asks for a Score of its weights, so a record is complete one round later.
+Where the server would wait for the evaluation, and after the last round, a Round asks only for a Score.
+A final Round carries the job's initial weights. Each client, even one that joined late, then compares old and new on the same examples.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from drlctl.runtime.training.transfer.base_model import BaseModel
 UNSAVED_ROUNDS = 2
 """Rounds that a crash can lose: one being evaluated and the current one. Each may have had as many attempts as the job allows."""
 GATHER_S = 10.0
-"""A job on the clients' own data begins with a quorum after this time. Its clients have loaded their data before the server starts."""
+"""Time after which a job on the clients' own data begins with only a quorum. Clients load their data before the server starts."""
 
 
 class FederatedServer(RoleBase):
@@ -74,12 +74,12 @@ class FederatedServer(RoleBase):
         self._unsaved: Save | None = None
         """Task to save the round that is being evaluated."""
         self._scores: dict[str, Tally] = {}
-        """Of the current weights, by client."""
+        """Client -> its score of the current weights."""
         self._first_weights = prepared.first_weights
         self._is_comparing = False
         self._by_client: dict[str, Outcomes] = {}
         self._by_class: np.ndarray = np.zeros((len(job.data.classes), 4), np.int64)
-        """The sum of the clients' Outcomes. Those of single clients are not kept."""
+        """Outcomes of each class, summed over the clients. The per-class Outcomes of a single client are not kept."""
         self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
 
     # ------------------------------------------------------------ events
@@ -167,7 +167,7 @@ class FederatedServer(RoleBase):
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
-        """Complete the record of the current weights. If they are the last, the clients first compare them with the first ones."""
+        """Complete the record of the current weights. If they are final, first have the clients compare them with the initial weights."""
         accuracy, loss = pooled(self._scores.values())
         if not self._is_comparing and (self._progress.is_over or self._progress.reaches_target(accuracy)):
             self._is_comparing = True
@@ -208,7 +208,7 @@ class FederatedServer(RoleBase):
         return "first"
 
     def _on_score(self, score: Score) -> None:
-        """Behind edges that aggregate, the server knows only the number of its devices."""
+        """Record a client's score. A hierarchical job accepts any name, because the server knows only how many devices there are."""
         is_client = score.client in self._clients or self._job.architecture == "hierarchical"
         known = self._by_client if self._is_comparing else self._scores
         if (

@@ -1,4 +1,4 @@
-"""The network at the server of a federated job whose data are divided: it measures accuracy on the test split."""
+"""The server's copy of the network in a federated job on a partitioned data set. It measures accuracy on the test split."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class ServerTrainer:
         self._folder = prepare.folder
         self._tested: ServerNetwork | None = None
         self.num_trained = job.model_facts.num_trained
-        """Values with gradients."""
+        """Number of values in the weights that have gradients."""
         self.prepared = _take_first_weights(prepare, job.model_facts.num_parameters)
         if self.prepared.weights is not None and not job.data.is_own:
             from drlctl.runtime.training.federated.server_network import ServerNetwork  # imports torch

@@ -19,14 +19,14 @@ class LocalSteps(TrainingTask, frozen=True, kw_only=True):
     round: int
     tau: int
     weights: Payload
-    """One tensor, or two with the base."""
+    """The weights as one tensor, followed by a second tensor if the frozen base model is sent too."""
     compare: bool
     sent_round: int
     """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
     sealed: dict[int, bytes] = msgspec.field(default_factory=dict)
     """In a masked round, the shares that other clients sealed for this one. They are needed to mask the update."""
     num_rounds: int = 0
-    """Global aggregations that led to the weights."""
+    """Number of global aggregations that led to the weights."""
     copy: int = 0
     """In a job with backup copies: 0 is the client's own part of the data, 1 the next one, and so on."""
     scoring: Scoring = "no"
@@ -45,9 +45,9 @@ class LocalDone(TrainingResult, frozen=True, kw_only=True):
     compute_s: float = 0.0
     """Duration of the local steps, without compression and disk access."""
     tally: Tally | None = None
-    """Of the round's weights on the held-back examples, if the task asked for it and there are some."""
+    """Score of the round's weights on the held-back examples. None if the task did not ask for it or there are no such examples."""
     outcomes: list[Outcomes] = msgspec.field(default_factory=list)
-    """As in Score."""
+    """In a round that compares, the Outcomes of the initial and the final weights for each class."""
 
 
 class CancelLocal(TrainingTask, frozen=True, kw_only=True):
@@ -109,7 +109,7 @@ class Aggregate(TrainingTask, frozen=True, kw_only=True):
     """At an edge aggregator, the header of its own update. The update is the difference from `base`, encoded for the node above."""
     base: np.ndarray | None = None
     sent_round: int = -1
-    """As in LocalSteps."""
+    """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
     places: tuple[int, ...] = ()
     """Numbers of the clients that sent the updates, for gradient codes."""
 

@@ -54,7 +54,7 @@ class ClientTrainer:
             train, self._held_back = (features.examples for features in self._features)
             network = head
         self._network = network
-        """What the local steps run: the whole network, or its head on stored features."""
+        """The module that local steps train: the whole network, or only its head on stored features."""
         self._codec = UpdateCodec(job, flat.num_elements(network), flat.num_trainable(network), codec_seed(prepare))
         self._local = self._make_local(train, prepare.client)
         if self._folder is not None:
@@ -142,7 +142,7 @@ class ClientTrainer:
             raise InvalidInput(f"{self._node} has not received the pretrained network yet; the next round includes it")
 
     def _tally(self, weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> Tally | None:
-        """The result of these weights on the held-back examples; None without any, and for a loss that is not finite."""
+        """Score these weights on the held-back examples. Returns None if there are no such examples or the loss is not finite."""
         count = len(self._held_back.labels)
         if not count:
             return None

@@ -1,4 +1,4 @@
-"""The peer in gossip learning: takes local steps, sends half of its weight to a peer, and averages what it has received.
+"""The peer in gossip learning: takes local steps, sends its model with half its gossip weight to a peer, and averages what it receives.
 
     Join ──Round (initial weights)──► GossipSteps ──► GossipDone ──► Gossip to a peer, PeerState to the observer ──► next
 
@@ -46,7 +46,7 @@ class GossipPeer(RoleBase):
         self._sending_s = 0.0
         self._dropped = 0
         self._compute_s = 0.0
-        """Since the last report to the observer, like the four above."""
+        """Compute time since the last report to the observer. The four counters above cover the same period."""
         self._reports: set[int] = set()
         """Ids of transfers to the observer."""
 
@@ -63,7 +63,7 @@ class GossipPeer(RoleBase):
                 return []
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
-        """Local steps are done: send half of the weight to a peer, and continue."""
+        """Handle finished local steps: send the model with half the gossip weight to a peer, and start the next round."""
         if not isinstance(result, GossipDone) or self._state is None or result.round != self._round:
             return []
         if result.vector is None:
@@ -83,7 +83,7 @@ class GossipPeer(RoleBase):
         return self._join(self._num_examples, at_s)
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
-        """The message and its weight are lost. The remaining nodes still average correctly."""
+        """Count an undelivered gossip message as dropped. Its gossip weight is lost, but the nodes still average correctly."""
         self._dropped += transfer_id not in self._reports
         return []
 

@@ -67,7 +67,7 @@ def ring_peer(node: int, num_nodes: int) -> int:
 
 
 def random_peer(node: int, num_nodes: int, rng: np.random.Generator) -> int:
-    """A random other node of two or more, uniformly."""
+    """Pick one of the other nodes uniformly at random. There must be at least two nodes."""
     return int((node + 1 + rng.integers(num_nodes - 1)) % num_nodes)
 
 

@@ -36,7 +36,7 @@ class Assess(TrainingTask, frozen=True, kw_only=True):
 
 
 class Assessed(TrainingResult, frozen=True, kw_only=True):
-    """Result of `Assess`."""
+    """The peers' test accuracy, test loss and consensus distance, as measured by an `Assess` task."""
 
     accuracy: float | None = None
     test_loss: float | None = None

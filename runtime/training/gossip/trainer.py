@@ -56,7 +56,10 @@ class ObserverTrainer:
         self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(self._network), weights=flat.to_vector(self._network))
 
     def assess(self, task: Assess) -> Assessed:
-        """Consensus distance of the trained parameters, and accuracy and loss of the peers' mean; in a `local` job, their means."""
+        """Measure the consensus distance of the trained parameters, and the accuracy and loss of the peers' mean weights.
+
+        In a `local` job, each peer is evaluated separately, and the results are averaged.
+        """
         if self._is_local:
             vectors = [state.vector for state in task.states]
         else:

@@ -4,7 +4,7 @@
     excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,      k = exp(-tau / excess_steps)
     loss           least_loss + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^ decay + e
 
-Clients with unequal data drift apart, which has two effects. The late steps of a long round bring little. And long rounds leave an excess
+Clients with unequal data drift apart, which has two effects. The late steps of a long round help little. And long rounds leave an excess
 loss, which shorter ones remove again. The loss falls as a power law of the useful steps, after a flat beginning.
 
 The model is empirical, and holds for the job that it was fitted to (convergence_fit.py).
@@ -30,7 +30,7 @@ REFERENCE_TAU = 100
 
 
 class PowerLaw(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A quantity of a round: scale * tau ^ of_tau * loss ^ of_loss, with the loss before the round."""
+    """A power law for a per-round quantity: scale * tau ^ of_tau * loss ^ of_loss, where loss is the loss before the round."""
 
     scale: float = 1.0
     of_tau: float = 0.0
@@ -41,12 +41,12 @@ class PowerLaw(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             raise InvalidConfig(f"a power law needs a scale > 0 and finite numbers, got {self}")
 
     def at(self, tau: Any, loss: Any) -> Any:
-        """The quantity, for numbers or arrays."""
+        """Evaluate the power law for numbers or arrays."""
         return self.scale * tau**self.of_tau * loss**self.of_loss
 
 
 class RoundResults(NamedTuple):
-    """What the server learns from one round of n runs, besides the loss."""
+    """The server's measurements of one round in each of n runs, other than the loss."""
 
     drift: Array
     """[n] client drift, 0..1 (runtime/training/aggregation/drift.py)."""
@@ -55,7 +55,7 @@ class RoundResults(NamedTuple):
 
 
 class TrainingRuns(Protocol):
-    """N runs of one training job, without their times."""
+    """N runs of one training job. They model the loss, and not the duration of rounds."""
 
     loss: Array
     """[N] loss of the global weights."""
@@ -65,7 +65,7 @@ class TrainingRuns(Protocol):
 
 
 class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The parameters of the formulas above.  Raises InvalidConfig for impossible ones."""
+    """Parameters of the convergence model, whose formulas are in the module's docstring.  Raises InvalidConfig for impossible values."""
 
     initial_loss: float
     least_loss: float = 0.0
@@ -73,7 +73,7 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     sharpness: float = 1.0
     decay: float = 1.0
     half_tau: float = 50.0
-    """In a round of so many local steps, half of them are useful."""
+    """The tau at which half of a round's local steps are useful."""
     saturation: float = 1.0
     excess: float = 0.0
     """Excess loss after many rounds of REFERENCE_TAU steps."""
@@ -116,7 +116,7 @@ class ModelledRuns:
         self.loss: Array = np.full(num_runs, model.initial_loss)
 
     def advance(self, runs: npt.NDArray[np.int64], taus: npt.NDArray[np.int64], *, compare: bool = False) -> RoundResults:
-        """See TrainingRuns."""
+        """Run one more round of `taus` [n] local steps in the runs with these indices.  `compare` adds the estimates for adaptive tau."""
         model = self._model
         before = self.loss[runs]
         state = model.after_round(self._useful_steps[runs], self._excess[runs], taus)

@@ -89,7 +89,7 @@ def _recorded(recordings: Sequence[Recording]) -> Array:
 
 
 def _power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord], float | None]) -> PowerLaw:
-    """Ridge regression on the logarithms, of the rounds that have a value > 0.  Without such rounds the value is always 1."""
+    """Fit a power law by ridge regression on the logarithms, using the rounds with a value > 0.  Without any, the law is the constant 1."""
     rows = [
         (record.tau, max(loss, MIN_LOSS), value)
         for recording in recordings

@@ -47,7 +47,7 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
     down_bytes: float
     """Size of the global weights on the wire."""
     aggregation_s: float = 0.0
-    """From the arrival of a round's last update at the edge until it sends the next weights."""
+    """Time from the arrival of a round's last update at the edge until the edge sends the next weights."""
     loss_model: ConvergenceModel | None = None
     """None in a profile of version 0.1, whose job must be measured again."""
     errors: tuple[RunError, ...] = ()

@@ -18,7 +18,7 @@ from drlctl.runtime.training.profile.recording import Recording
 def profile_job(
     job: FitJob, fitted: Sequence[Recording], held_out: Sequence[Recording], wan_s: Callable[[float, float], float]
 ) -> JobProfile:
-    """Cost and convergence model of a job. The runs `held_out` give the cost and the model's error, and `fitted` the model.
+    """Build the profile of a job. The convergence model is fitted to `fitted`. The cost and the model's error are measured on `held_out`.
 
     Times and bytes are medians, per step and per client. `wan_s(up_bytes, down_bytes)` is the time that a round spends between the
     edge and the server. The server's own time is what remains of a round without the slowest client's computing and transfers.

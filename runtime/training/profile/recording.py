@@ -19,7 +19,7 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True):
     initial_loss: float
     """Loss on the test split before the first round."""
     rounds: tuple[RoundRecord, ...]
-    """In order."""
+    """The records of the run's rounds, in order."""
 
     def __post_init__(self) -> None:
         if not math.isfinite(self.initial_loss):

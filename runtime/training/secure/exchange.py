@@ -79,7 +79,7 @@ class MaskExchange:
         )
 
     def cost(self) -> MaskingCost:
-        """The cost so far."""
+        """Return the bytes and the time that masking has taken so far in this round."""
         return MaskingCost(up_bytes=self._up_bytes, down_bytes=self._down_bytes, exchange_s=self._exchange_s, reveal_s=self._reveal_s)
 
     def unmask(self, masked: Aggregate) -> Unmask:
@@ -113,7 +113,7 @@ class MaskExchange:
         return self._advance(event.at_s)
 
     def give_up_on(self, client: str, at_s: float) -> list[Instruction]:
-        """The client has declined."""
+        """Stop waiting for the keys or shares of a client that has declined."""
         if self.phase in {"keys", "shares"}:
             self.gone.add(client)
         return self._advance(at_s)

@@ -28,11 +28,11 @@ from drlctl.runtime.training.secure.tasks import Unmask
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 LARGEST = 16
-"""Magnitude that each masked value may have. A weight that changes by more in one round has probably diverged."""
+"""Largest allowed magnitude of a masked value. A weight that changes by more in one round has probably diverged."""
 UNIT = 2.0**-17
-"""Factor of whole numbers up to 2^20, with which they stay below LARGEST, and are exact with up to MAX_HIDDEN clients."""
+"""Scale for integers up to 2^20. Scaled, they stay below LARGEST and are exact in fixed point with up to MAX_HIDDEN clients."""
 PLACES = 2.0 ** np.array([40, 20, 0, -20, -40])
-"""The values of the digits of a running statistic, which cover 1e-12 to 1e18."""
+"""Place values of the digits that encode a running statistic. They cover 1e-12 to 1e18."""
 
 
 def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[int, int, int]:

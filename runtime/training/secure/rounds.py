@@ -22,7 +22,7 @@ class SecureRounds(Rounds):
 
     @property
     def phase(self) -> RoundsPhase:
-        """As in every round. Also `failed` if the masking protocol failed."""
+        """Phase of the current round. It is also `failed` if the masking protocol failed."""
         if self.exchange is not None and self.exchange.phase == "lost":
             return "failed"
         return super().phase

@@ -25,7 +25,7 @@ class SecureServer(FederatedServer):
         self._waiting: Aggregate | None = None
 
     def on_message(self, event: Received) -> list[Instruction]:
-        """Masking messages, and those of every server."""
+        """Handle masking messages, and pass all others to FederatedServer."""
         if isinstance(event.message, MaskKeys | KeyShares | Revealed):
             if event.source == "down":
                 return [*self._masked.on_masking(event), *self._advance(event.at_s)]
@@ -56,7 +56,7 @@ class SecureServer(FederatedServer):
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
-        """Unmask the outcomes first. That is tried once, because two sums over different clients would reveal their difference."""
+        """Unmask the summed outcomes first. Try only once, because two sums over different clients would reveal their difference."""
         if self._is_comparing and self._rounds.phase == "closed":
             return self._aggregate(at_s)
         return super()._on_scored(at_s)

@@ -31,7 +31,7 @@ class Unmask(TrainingTask, frozen=True, kw_only=True):
     numbers: dict[str, int]
     """Numbers of the sampled clients."""
     weights: dict[str, float]
-    """Weights of their updates in the sum."""
+    """Client -> weight of its update in the sum."""
     keys: dict[int, KeyPair]
     sharers: tuple[int, ...]
     revealed: dict[int, Revealed]

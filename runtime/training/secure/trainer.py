@@ -32,7 +32,7 @@ class MaskingTrainer(ClientTrainer):
         return EncodedUpdate(b"", self._masker.mask(values, task.round, task.sealed, update.size - num_trained))
 
     def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
-        """Mask them like an update, because they tell how many examples of each class this client has."""
+        """Mask the outcomes like an update, because they reveal how many examples of each class this client has."""
         values = np.pad(outcomes.ravel() * UNIT, (0, sum(self._sizes) - outcomes.size))
         return LocalDone(
             job=task.job,

@@ -110,7 +110,7 @@ class SplitClient(RoleBase):
         return []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
-        """The message was not sent."""
+        """Schedule a retry if the undelivered transfer was the last message."""
         if self._current is not None and transfer_id == self._current.transfer:
             self._current.resend_at_s = at_s + REJOIN_S
         return []

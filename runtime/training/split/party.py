@@ -41,7 +41,7 @@ class Party:
         return tuple(value.detach().numpy() for value in self._outputs)
 
     def backward(self, gradients: Tensors) -> Tensors:
-        """Take a step with the gradients by the outputs, and return the gradients by the inputs, 0 for integers.
+        """Take a step with the gradients with respect to the outputs. Return those with respect to the inputs, 0 for integer inputs.
 
         Raises InvalidTensor unless there is a finite gradient for each output of the last `forward`, of the same shape.
         """

@@ -31,7 +31,7 @@ Reaction = Literal["compute", "again", "ignore"]
 
 @dataclass(slots=True)
 class SplitSession:
-    """One client's current round. Times `_at_s` are of the split server's clock."""
+    """One client's current round. Fields ending in `_at_s` are times on the split server's clock."""
 
     round: Round
     weights: Payload
@@ -56,7 +56,7 @@ class SplitSession:
     down_bytes: int = 0
     label_bytes: int = 0
     device: dict[str, float] = field(default_factory=dict)
-    """Measurements of the client."""
+    """The metrics that the client reported for this round."""
 
     def react(self, message: SplitStep, at_s: float, num_bytes: int) -> Reaction:
         """Whether to compute an answer to a message, repeat the last answer, or ignore it."""
@@ -101,11 +101,14 @@ class SplitSession:
 
     @property
     def waits_for_first_leg(self) -> bool:
-        """Whether the client has not answered since its part was sent. Only the split server can then repeat a message."""
+        """Whether the client has not answered since its part of the weights was sent. In that state only the split server retransmits."""
         return not self.busy and self.heard == (0, "weights")
 
     def metrics(self, at_s: float) -> dict[str, float]:
-        """Measurements of the round for the server above. Transfers are those between client and split server; compute time is of both."""
+        """Collect the round's metrics for the server above.
+
+        Transfers are those between the client and the split server. The compute time is the sum of both sides.
+        """
         handing_s = max(0.0, self.heard_at_s - self.handed_at_s - self.device.get("dwell_s", 0.0))
         return {
             "loss": float(np.mean(list(self.losses.values()))) if self.losses else float("nan"),

@@ -16,7 +16,7 @@ from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.transport.codecs.payload import Payload
 
 Segment = Leg | Literal["weights", "update"]
-"""A leg, or the start and end of a client's round at the split server: all weights, and the update of all."""
+"""A leg, or one end of a client's round at the split server: the whole network's `weights` come in, and its `update` goes out."""
 
 
 class SplitTask(TrainingTask, frozen=True, kw_only=True):
@@ -43,14 +43,14 @@ class SplitDone(TrainingResult, frozen=True, kw_only=True):
     answer_step: int = 0
     payload: Payload = Payload()
     parameters: bytes = b""
-    """With `update`: as in a Contribution."""
+    """The compressor's header as msgpack, if the answer is `update`."""
     loss: float | None = None
     """Loss of the step, on the side that has the labels."""
     compute_s: float = 0.0
 
 
 def answer_to(task: SplitTask, answer: Segment, payload: Payload, loss: float | None = None) -> SplitDone:
-    """An answer in the task's own step."""
+    """Make the result of a task, with an answer that belongs to the same step."""
     return SplitDone(
         job=task.job,
         client=task.client,

@@ -111,7 +111,7 @@ class SplitDevice:
         return done
 
     def _advance(self, task: SplitTask, step: int) -> SplitDone:
-        """The activations of this step, or after the last one the client's part of the weights."""
+        """Answer with the activations of this step or, after the last step, with the client's part of the weights."""
         if step == task.tau:
             self._half.save()
             done = answer_to(task, "part", pack_weights([flat.to_vector(self._front)]))

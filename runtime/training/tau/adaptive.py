@@ -31,18 +31,18 @@ class ClientEstimate(msgspec.Struct, frozen=True, kw_only=True):
 
     num_examples: int
     lipschitz: float
-    """rho_i"""
+    """rho_i, the Lipschitz constant of the client's loss."""
     smoothness: float
-    """beta_i"""
+    """beta_i, the Lipschitz constant of the client's gradient."""
 
 
 class LossSurface(msgspec.Struct, frozen=True, kw_only=True):
     """Estimate of the global loss surface. NaN if a client's loss diverged."""
 
     lipschitz: float
-    """rho"""
+    """rho, the Lipschitz constant of the loss."""
     smoothness: float
-    """beta"""
+    """beta, the Lipschitz constant of the gradient."""
     divergence: float
     """delta: mean distance of local gradients from the global one."""
 
@@ -69,7 +69,7 @@ def combine_estimates(estimates: Sequence[ClientEstimate], global_gradients: Seq
 
 
 def gap(surface: LossSurface, learning_rate: float, num_steps: int) -> float:
-    """h(t) >= 0; inf on overflow. Source: Wang et al., Theorem 1."""
+    """Compute h(t) >= 0, the gap to centralised training after t local steps; inf on overflow. Source: Wang et al., Theorem 1."""
     try:
         growth = math.expm1(num_steps * math.log1p(learning_rate * surface.smoothness))
     except OverflowError:

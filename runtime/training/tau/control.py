@@ -14,7 +14,7 @@ MORE_GRADIENTS = 1
 global weights.
 """
 MORE_BYTES = 4 * SKETCH_SIZE
-"""Maximum additional bytes per update, for the sketch of that gradient."""
+"""Maximum additional bytes per update for adaptive tau, which sends a sketch of the gradient at the global weights."""
 
 SEARCH_FACTOR = 10
 """Largest factor by which an adaptive tau grows between rounds."""
@@ -61,7 +61,10 @@ class TauState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def affordable_steps(remaining: float, step_cost: float, aggregation_cost: float) -> int | None:
-    """Local steps that `remaining` buys besides one aggregation. Negative if it does not buy the aggregation, None if unlimited."""
+    """Count the local steps that the `remaining` budget allows after paying for one aggregation.
+
+    The result is negative if the budget does not cover the aggregation, and None if there is no limit.
+    """
     if math.isinf(remaining) or (step_cost == 0.0 and remaining >= aggregation_cost):
         return None
     if step_cost == 0.0:
@@ -79,7 +82,10 @@ def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, 
 
 
 class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
-    """Keeps tau, the baseline. Only the last round may be shorter, to stay within the budget. A decision may replace it in the state."""
+    """The baseline controller, which keeps tau fixed. Only the last round may be shorter, to stay within the budget.
+
+    A decision may replace the tau in the state.
+    """
 
     tau: int
     budget: float = math.inf
@@ -95,12 +101,12 @@ class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
-    """Minimises G(t) after each round. Source: Wang et al., JSAC 2019, Algorithm 2."""
+    """Chooses the tau that minimises the loss bound G(t) after each round. Source: Wang et al., JSAC 2019, Algorithm 2."""
 
     learning_rate: float
-    """eta of the local steps."""
+    """Learning rate (eta) of the local steps."""
     budget: float
-    """R, in the unit of the reports' costs."""
+    """Total resource budget (R), in the unit of the reports' costs."""
     phi: float = 0.025
     """Weight of the number of steps against divergence. The paper uses 0.025 for a convex loss, 5e-5 for a CNN."""
     max_tau: int = 100

@@ -17,7 +17,7 @@ class BaseModel(NamedTuple):
 
     @classmethod
     def of(cls, vector: np.ndarray) -> BaseModel:
-        """Compute the digest."""
+        """Wrap the vector together with its digest."""
         return cls(vector, digest_of(vector))
 
 

@@ -15,7 +15,7 @@ from drlctl.runtime.training.common.network import device_of, evaluation_batches
 
 
 def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
-    """The head if the job trains nothing else, and if its result is the network's answer; otherwise None."""
+    """Return the head if the job trains nothing else and the head's output is the network's output; otherwise None."""
     if not job.head_only or len(job.model_facts.heads) != 1:
         return None
     head = network.get_submodule(job.model_facts.heads[0])
@@ -29,7 +29,7 @@ def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Li
 
 
 class Features:
-    """The inputs of the head for some examples. `examples` has them once `compute` has returned."""
+    """The inputs of the head for a set of examples. They are in `examples` once `compute` has returned."""
 
     def __init__(self, network: nn.Module, head: nn.Linear, source: Examples) -> None:
         self._network = network
@@ -40,7 +40,7 @@ class Features:
         self.examples = Examples(images=np.zeros((len(source.labels), 1, head.in_features), np.float32), labels=source.labels)
 
     def compute(self, digest: str, after: Callable[[], None]) -> None:
-        """Compute what is missing for the frozen weights with this digest. If `after` raises to stop, the next call goes on from there."""
+        """Compute the missing features for the frozen weights with this digest. If `after` raises, the next call resumes from there."""
         if digest != self._digest:
             self._digest = digest
             self._num_done = 0

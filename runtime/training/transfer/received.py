@@ -18,7 +18,7 @@ BASE_NAME = "base.safetensors"
 
 
 class ReceivedBase:
-    """The tensors of a client that the server's base fills. There may be none."""
+    """A client's frozen tensors, which are filled from the base model that the server sends. There may be none."""
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._tensors = tensors

@@ -30,7 +30,7 @@ CODECS: dict[str, Codec] = {
     "topk5+lz4": CompressedCodec(TopKCodec(5), Lz4()),
     "topk5+zstd": CompressedCodec(TopKCodec(5), Zstd()),
 }
-"""Codecs of tensors by name. Those of pictures are made when they are needed (picture.py). The number after topk is the density in percent.
+"""Tensor codecs by name. Picture codecs are created on demand (picture.py). The number after topk is the density in percent.
 
 Densities of 22 % and more are not offered: their float32 values and indices take more bytes than int8, which is more accurate.
 """
@@ -47,7 +47,7 @@ def is_for_pictures(name: str) -> bool:
 
 
 def find_codec(name: str) -> Codec:
-    """The codec with this name. Raises InvalidDecision with all names."""
+    """Return the codec with this name. Raises InvalidDecision for an unknown name."""
     codec = CODECS.get(name) or find_picture_codec(name)
     if codec is None:
         known = unknown_name("codec", name, CODECS)

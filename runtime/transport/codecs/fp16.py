@@ -32,7 +32,7 @@ class Half:
         return read_raw(frame, TensorSpec(shape=spec.shape, dtype="float16")).astype(np.float32)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Exact."""
+        """The exact size of the encoded frame."""
         if spec.dtype == "float32":
             return 2 * num_elements(spec)
         return raw_bytes(spec)

@@ -22,5 +22,5 @@ class IdentityCodec:
         return read_raw(frame, spec)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Exact."""
+        """The exact size of the encoded frame."""
         return raw_bytes(spec)

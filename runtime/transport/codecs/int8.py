@@ -54,7 +54,7 @@ class AffineInt8:
         return from_levels(levels, parameters, dtype).reshape(spec.shape)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Exact."""
+        """The exact size of the encoded frame."""
         if dtype_of(spec) in LOSSY_DTYPES:
             return num_elements(spec)
         return raw_bytes(spec)

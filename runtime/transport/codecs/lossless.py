@@ -45,11 +45,11 @@ class Zstd:
     """
 
     def compress(self, data: Frame) -> bytes:
-        """One frame."""
+        """Compress the data into one zstd frame."""
         return zstd.compress(data, ZSTD_LEVEL)
 
     def decompress(self, data: Frame, max_bytes: int) -> bytes:
-        """Check the announced size first, because the library allocates a window of that size."""
+        """Decompress one zstd frame. Checks the announced size first, because the library allocates a window of that size."""
         try:
             announced = zstd.get_frame_info(data).decompressed_size
             if announced is None or announced > max_bytes:
@@ -67,7 +67,7 @@ class Lz4:
     """LZ4, one block without a frame. Source: the LZ4 block format description, lz4.org."""
 
     def compress(self, data: Frame) -> bytes:
-        """One block without its size."""
+        """Compress the data into one LZ4 block, without a size prefix."""
         block: bytes = lz4.block.compress(data, store_size=False)
         return block
 
@@ -88,7 +88,7 @@ class CompressedCodec:
         self._compressor = compressor
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
-        """At most the size of the inner codec's frame. Raises the errors of the inner codec."""
+        """Encode with the inner codec, and compress the frame if that makes it smaller. Raises the errors of the inner codec."""
         inner = self._inner.encode(tensor)
         compressed = self._compressor.compress(inner.frame)
         if len(compressed) >= len(inner.frame):

@@ -1,4 +1,4 @@
-"""Codecs `jpeg75`, `webp30`, `avif35/2` ...: pictures in a lossy format, by name and quality, and optionally smaller."""
+"""Codecs `jpeg75`, `webp30`, `avif35/2` ...: lossy picture formats. A name gives the format, the quality and an optional shrink factor."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FORMATS: dict[str, dict[str, Any]] = {"avif": {"max_threads": 1, "speed": 9}, "j
 times as long for 10 % fewer bytes, and WebP's default method 3 times as long for 4 to 11 % fewer."""
 NAME = re.compile(r"(avif|jpeg|webp)(\d{1,3})(?:/([248]))?")
 PIXELS_PER_BYTE = 8
-"""For estimates before the first picture: 224 x 224 photographs took 0.3 to 1.7 bits per pixel."""
+"""Compression assumed before the first picture is encoded. 224 x 224 photographs took 0.3 to 1.7 bits per pixel."""
 _STRETCHED = PictureSpec(fit="stretch")
 
 

@@ -13,7 +13,7 @@ from drlctl.experiments.results.records import Record, by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour
 
 BAND = 1.25
-"""The grey band holds expectations within this factor of the measured latency."""
+"""The grey band covers predicted or simulated latencies within this factor of the measured latency."""
 
 
 def against_measured(data: PlotData, kind: Literal["predicted", "simulated"]) -> Figure | None:

@@ -25,7 +25,7 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def policies(self) -> tuple[str, ...]:
-        """Cheapest first."""
+        """The names of the policies, cheapest first."""
         return tuple(self.summary.policies)
 
 

@@ -15,7 +15,7 @@ from drlctl.experiments.studies.policies.figures.data import PlotData, colour, p
 _HATCHES = ("", "/////", ".....", "xxxx")
 _PANELS_PER_ROW = 4
 _AREA = 130.0
-"""Of a circle that stands for all requests, square points."""
+"""Area of a circle that stands for all requests, in square points."""
 
 
 def exits(data: PlotData) -> Figure | None:

@@ -13,7 +13,7 @@ from drlctl.experiments.results.records import by_policy
 from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash, policy_rows, write_beside
 
 _ACTIVITIES = {"computing, sending": "", "waiting": "/////", "other work": "..."}
-"""Hatch of each."""
+"""Activity -> its hatch pattern."""
 
 
 class _Segment(NamedTuple):

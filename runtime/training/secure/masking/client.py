@@ -52,9 +52,9 @@ class Unmasking(msgspec.Struct, frozen=True, kw_only=True):
     """The shares that a survivor reveals: one for each other client, of either kind, never both."""
 
     mask_keys: dict[int, Share]
-    """For clients that dropped out after sharing."""
+    """Shares of the mask keys of clients that dropped out after sharing."""
     own_seeds: dict[int, Share]
-    """For clients whose masked vector was received."""
+    """Shares of the own seeds of clients whose masked vector was received."""
 
 
 def expand(seed: bytes, num_parameters: int) -> Masked:
@@ -63,7 +63,7 @@ def expand(seed: bytes, num_parameters: int) -> Masked:
 
 
 class SecureClient:
-    """One client in one round. Call public_keys, share_keys, mask, unmask, in this order.
+    """One client in one round. Call `public_keys`, `share_keys`, `mask` and `unmask`, in this order.
 
     Any other order raises InvalidInput, because repeating a step would leak secrets.
     """
@@ -82,11 +82,11 @@ class SecureClient:
         self._due = "share_keys"
 
     def public_keys(self) -> KeyPair:
-        """For the server to send to all clients."""
+        """Return this client's public keys, which the server relays to all clients."""
         return KeyPair(seal=public_key(self._seal_key), mask=public_key(self._mask_key))
 
     def share_keys(self, keys: Mapping[int, KeyPair]) -> dict[int, bytes]:
-        """Sealed shares for each other client in U1. Raises RoundFailed if U1 is below the threshold."""
+        """Seal shares for each other client that sent keys (U1). Raises RoundFailed if U1 is below the threshold."""
         self._advance("share_keys", next_step="mask")
         self._require(keys, "sent keys")
         self._keys = dict(keys)
@@ -121,7 +121,7 @@ class SecureClient:
         return total
 
     def unmask(self, survivors: Collection[int]) -> Unmasking:
-        """Shares of the own seeds in U3 and of the mask keys of the other clients. Raises RoundFailed if U3 is below the threshold."""
+        """Reveal shares of the survivors' own seeds and of the other clients' mask keys. Raises RoundFailed for too few survivors (U3)."""
         self._advance("unmask", next_step="no further step")
         if not set(survivors) <= set(self._kept):
             raise MalformedMessage(f"survivors must be among the clients that shared keys, {sorted(self._kept)}; got {sorted(survivors)}")

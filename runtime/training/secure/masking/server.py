@@ -23,7 +23,8 @@ def remove_masks(
 ) -> np.ndarray:
     """The sum of the survivors' vectors, float64 [P], exact for their quantised values.
 
-    `keys` are from U1, `sharers` is U2, `masked` is from U3 (a subset of U2), and `revealed` is from the clients of U3 that answered.
+    `keys` are the clients' public keys (U1), and `sharers` are the clients that sent shares (U2). `masked` has the vectors of the
+    survivors (U3, a subset of U2), and `revealed` has the shares from the survivors that answered.
     Raises RoundFailed for fewer than `threshold` masked vectors or answers, MalformedMessage for shares that do not give a key.
     """
     if min(len(masked), len(revealed)) < config.threshold:
