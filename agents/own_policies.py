@@ -14,7 +14,7 @@ from typing import Any
 from drlctl.agents.heuristics import HEURISTICS, HeuristicFactory
 from drlctl.agents.heuristics.tuned import TUNED_NAMES, parse_tuned
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.extras import require
 from drlctl.runtime.factory import import_factory, import_from_here
 from drlctl.runtime.messages import Decision, Observation, Outcome
@@ -57,7 +57,7 @@ class CheckedPolicy:
             self.inner.observe(outcome)
 
 
-def installed_policies() -> list[str]:
+def list_installed_policies() -> list[str]:
     """Sorted names of the policies that installed packages offer."""
     return sorted({point.name for point in entry_points(group=GROUP)})
 
@@ -71,7 +71,7 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
     if any(":" in name for name in policies):
         import_from_here()
     own = {name: find_factory(name) for name in policies if ":" in name or " " in name or name.endswith(AGENT_SUFFIX)}
-    return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*installed_policies(), *own)}
+    return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*list_installed_policies(), *own)}
 
 
 def find_rule(name: str) -> HeuristicFactory | None:
@@ -95,5 +95,5 @@ def find_factory(name: str) -> Callable[..., Any]:
         return import_factory(name)
     for point in entry_points(group=GROUP, name=name):
         return import_factory(point.value)
-    known = [*HEURISTICS, *installed_policies()]
-    raise InvalidInput(f"{unknown_name('policy', name, known)}; or name your own as module:Class, FILE.py:Class or AGENT.zip")
+    known = [*HEURISTICS, *list_installed_policies()]
+    raise InvalidInput(f"{describe_unknown_name('policy', name, known)}; or name your own as module:Class, FILE.py:Class or AGENT.zip")

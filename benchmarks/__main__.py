@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from drlctl.runtime.host.keep_awake import NOTICE, kept_awake
+from drlctl.runtime.host.keep_awake import NOTICE, keep_host_awake
 
 USUAL = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
@@ -50,7 +50,7 @@ def main() -> None:
     names = parser.parse_args().names
     if unknown := sorted(set(names) - set(known)):
         parser.error(f"there is no benchmark {', '.join(unknown)}; expected {', '.join(known)}")
-    with kept_awake() as awake:
+    with keep_host_awake() as awake:
         if awake:
             print(NOTICE)
         for name in names:

@@ -20,20 +20,20 @@ import msgspec
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import with_queue_factors
-from drlctl.agents.tuning.rules import fixed_costs
+from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.agents.tuning.rules import simulate_fixed_costs
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import resolve
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, PolicySummary, Summary
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.files import write_json
 from drlctl.runtime.progress import Progress
-from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
+from drlctl.workflows.comparison.policies import LEARNED, get_default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 from drlctl.workflows.training.policy_training import Training, train_seeds
 
@@ -45,14 +45,14 @@ BANDITS = ("linucb", "mu-linucb")
 def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[Summary, Summary, Summary]:
     """Train and simulate in one scenario.  Returns the comparisons with RULE, with the bound, and of the bandits."""
     scenario, profile = resolve(name, None)
-    scenario = with_queue_factors(scenario, profile)
+    scenario = add_queue_factors(scenario, profile)
     trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
     note(f"{scenario.name}: {sum(one.is_rule for one in trained)} of {num_trainings} bundles are the rule")
     part = SimulatedPart(
-        scenario=for_evaluation(scenario),
+        scenario=adapt_for_evaluation(scenario),
         profile=profile,
         bundles={one.bundle: load_bundle(Path(one.bundle)) for one in trained},
-        names=(CLAIRVOYANT, *default_simulated_names(scenario)),
+        names=(CLAIRVOYANT, *get_default_simulated_names(scenario)),
         seeds=seeds,
     )
     found = simulate_part(part, progress)
@@ -73,7 +73,7 @@ def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> S
 def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
     """The results of the fixed decision with the least expected cost on these very episodes, in the simulator of the `others`."""
     held_out = HeldOut(part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0])
-    best = Static("fixed", held_out.cost_model.decisions[int(fixed_costs(held_out).mean(axis=1).argmin())])
+    best = Static("fixed", held_out.cost_model.decisions[int(simulate_fixed_costs(held_out).mean(axis=1).argmin())])
     event_driven = others.simulator == "event-driven"
     return simulate(part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven).results["fixed"]
 

@@ -12,14 +12,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.one_tier import one_tier
+from drlctl.agents.heuristics.one_tier import make_one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import Policy
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.experiments.results.difference import difference
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.results.difference import compute_difference
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.workflows.profiles.profiling import ensure_pair
@@ -40,7 +40,7 @@ def objectives(scenario: Scenario) -> dict[str, Scenario]:
 
 def tuned(scenario: Scenario, profile: Profile, *, cascade: bool) -> QueuePrice:
     chosen = replace(scenario, techniques=replace(scenario.techniques, early_exit=cascade))
-    return QueuePrice(build_catalogue_costs(with_queue_factors(chosen, profile), profile))
+    return QueuePrice(build_catalogue_costs(add_queue_factors(chosen, profile), profile))
 
 
 def main() -> None:
@@ -54,14 +54,14 @@ def main() -> None:
     for name, scenario in objectives(paired).items():
         rule = tuned(scenario, profile, cascade=False)
         policies: dict[str, list[Policy]] = {
-            "the small model on the device": [one_tier(rule.cost_model, "device")],
+            "the small model on the device": [make_one_tier(rule.cost_model, "device")],
             ONE_MODEL: [rule],
             "the same, or the cascade": [tuned(scenario, profile, cascade=True)],
         }
-        results = simulate(for_evaluation(scenario), profile, policies, range(FIRST_SEED, FIRST_SEED + given.episodes), rule).results
+        results = simulate(adapt_for_evaluation(scenario), profile, policies, range(FIRST_SEED, FIRST_SEED + given.episodes), rule).results
         print(f"\n{name}\n| policy | cost | difference | 95 % interval | right | bytes sent |\n|---|---|---|---|---|---|")
         for label, arm in results.items():
-            found = difference(arm, results[ONE_MODEL]) if label != ONE_MODEL else None
+            found = compute_difference(arm, results[ONE_MODEL]) if label != ONE_MODEL else None
             against = f"{found.text} | {found.interval}" if found is not None else " | "
             print(f"| {label} | {arm.mean('cost'):.3f} | {against} | {arm.mean('right'):.1%} | {arm.mean('uplink_bytes'):,.0f} |")
 

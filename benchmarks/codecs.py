@@ -23,7 +23,7 @@ from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.codecs import time_codec
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
-from drlctl.runtime.transport.frames import num_bytes
+from drlctl.runtime.transport.frames import count_frame_bytes
 
 LOSSLESS = [name for name in CODECS if name.startswith(IDENTITY)]
 """The codecs to compare on integer tensors, which lossy codecs do not change."""
@@ -71,7 +71,7 @@ def columns(codec: str, samples: list[list[np.ndarray]], points: float) -> str:
 
 def mean_bytes(codec: str, samples: list[list[np.ndarray]]) -> float:
     """Mean size of a sample's frames, without the header of the message."""
-    return float(np.mean([num_bytes(pack(sample, codec).frames) for sample in samples]))
+    return float(np.mean([count_frame_bytes(pack(sample, codec).frames) for sample in samples]))
 
 
 if __name__ == "__main__":

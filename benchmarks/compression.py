@@ -18,16 +18,16 @@ import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import trial_session
+from drlctl.runtime.models.graph.trial import open_trial_session
 from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.exits import add_exits, find_places
-from drlctl.runtime.models.learn.train import seeded, train_network
+from drlctl.runtime.models.learn.train import train_network, use_seed
 from drlctl.runtime.models.networks.pixels import PixelInput
-from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.zoo import FitSpec
 
 CHANNELS = 24
@@ -69,7 +69,7 @@ def export(network: nn.Module, example: torch.Tensor) -> StagedGraph:
 
 def measure(model: onnx.ModelProto, test: Examples) -> tuple[list[float], float]:
     """Accuracy of each exit, and the median seconds of one image through all exits."""
-    session = trial_session(model)
+    session = open_trial_session(model)
     answers, seconds = [], []
     for image in test.images:
         started_at_s = time.perf_counter()
@@ -95,7 +95,7 @@ def report_exits(trained: TrainedNetwork, exit_costs: list[float], validation: E
     costs = [*exit_costs, 1.0]
     logits = [exit_logits(trained.network, split.array) for split in (validation, test)]
     correct = [values.argmax(axis=2) == split.labels for values, split in zip(logits, (validation, test), strict=True)]
-    entropies = [normalised_entropy(values) for values in logits]
+    entropies = [compute_normalised_entropy(values) for values in logits]
     for loss in MAX_LOSSES:
         thresholds = calibrate_thresholds(entropies[0], correct[0], costs, loss)
         taken = take_exits(entropies[1], thresholds)
@@ -114,7 +114,7 @@ def report_form(name: str, network: nn.Module, trained: TrainedNetwork, test: Ex
     print(f"{name}: {count_parameters(network)} parameters, {count_flops(network, trained.example)} FLOPs", flush=True)
     found = {}
     for variant, make in VARIANTS.items():
-        model = make(graph, calibration_inputs(trained.train)).model
+        model = make(graph, take_calibration_inputs(trained.train)).model
         found[variant], seconds = measure(model, test)
         path = out / f"{name}-{variant}.onnx"
         onnx.save(model, path)
@@ -134,12 +134,12 @@ def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
         network = add_exits(plain(width, len(dataset.classes)), example, 2)
         return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch declares no such overload
 
-    with seeded(FIT.seed):
+    with use_seed(FIT.seed):
         network = factory(1.0)
     exit_costs = [place.compute_fraction for place in find_places(plain(1.0, len(dataset.classes)), example)[-2:]]
     trained = TrainedNetwork(network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS)
     started_at_s = time.perf_counter()
-    with seeded(FIT.seed):
+    with use_seed(FIT.seed):
         train_network(network, train, FIT, exit_weights=EXIT_WEIGHTS)
     report_exits(trained, exit_costs, validation, test)
     found = {"dense": report_form("dense", network, trained, test, out)}

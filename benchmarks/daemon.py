@@ -15,7 +15,7 @@ import psutil
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
+from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
@@ -40,13 +40,13 @@ def random_bundle() -> Bundle:
         state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE, prior_index=PRIOR_INDEX
     )
     rng = np.random.default_rng(0)
-    arrays = {name: np.asarray(0.1 * rng.standard_normal(size), np.float32) for name, size in shape.tensor_shapes().items()}
+    arrays = {name: np.asarray(0.1 * rng.standard_normal(size), np.float32) for name, size in shape.list_tensor_shapes().items()}
     arrays["kappa"] = np.full((), 10.0, np.float32)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
         feature_schema=SCHEMA,
-        catalogue_digest=decisions_digest(cost_model.decisions),
+        catalogue_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256="",
         provenance=Provenance(scenario="congested", seed=0, timesteps=0, profile_digest="", created_at=""),

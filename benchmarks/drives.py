@@ -16,7 +16,7 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import pair
@@ -24,7 +24,7 @@ from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.workload import DrawnRequests, draw_requests
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import TraceRate, draw_trace
 
@@ -83,7 +83,7 @@ class DriveComparison:
         self._comparer = RequestComparer(build_cost_model(self._profile, self._scenario, split=SPLIT))
         self.drives = write_drives(traces, work)
         self.others = TraceRate(path=str(work / OTHERS))
-        known = with_queue_factors(self._on(self.others), self._profile)
+        known = add_queue_factors(self._on(self.others), self._profile)
         learned = train(known, self._profile, out_dir=work / "train-on-traces", resume=True).bundle
         model = learned.manifest.cost_model
         self.contenders = {
@@ -114,8 +114,8 @@ class DriveComparison:
             assert contender.bundle is not None
             policy = BundlePolicy(contender.bundle)
         scenario = self._on(rate)
-        return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).costs_of(policy)
+        return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).evaluate_policy(policy)
 
     def live_cost(self, outcomes: list[Outcome]) -> float:
         """Mean cost of a request.  As in the simulated one, an answer is wrong with the error rate of its decision."""
-        return float(np.mean([self._comparer.cost(ended_of(0, outcome)) for outcome in outcomes]))
+        return float(np.mean([self._comparer.compute_cost(summarise_outcome(0, outcome)) for outcome in outcomes]))

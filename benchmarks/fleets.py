@@ -26,7 +26,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -34,12 +34,12 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.results.columns import Results
-from drlctl.experiments.results.difference import difference
-from drlctl.experiments.results.metrics import worst_device_cost
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.results.difference import compute_difference
+from drlctl.experiments.results.metrics import find_worst_device_cost
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.routes import ROUTINGS
 from drlctl.runtime.topology import EdgeGroup
@@ -77,7 +77,7 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 
 def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> dict[str, Sequence[Policy]]:
     """The tuned rule first."""
-    known = with_queue_factors(scenario, profile)
+    known = add_queue_factors(scenario, profile)
     model = build_catalogue_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
@@ -95,8 +95,8 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> di
 def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     """The cells of one row."""
     scenario, profile = world
-    judged = for_evaluation(on_traces(scenario, given.traces[1]))
-    seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.episodes_like(200)))
+    judged = adapt_for_evaluation(on_traces(scenario, given.traces[1]))
+    seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
     began_at_s = time.process_time()
     if given.routings:
         policy = make_generalist(build_catalogue_costs(scenario, profile))
@@ -111,12 +111,12 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
         results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
     (name, reference), *others = results.items()
     cells = {"episodes": str(len(seeds)), name: f"{reference.mean('cost'):.3f}"}
-    cells["its worst device"] = f"{worst_device_cost(reference) or reference.mean('cost'):.3f}"
+    cells["its worst device"] = f"{find_worst_device_cost(reference) or reference.mean('cost'):.3f}"
     for label, arm in others:
-        found = difference(arm, reference)
+        found = compute_difference(arm, reference)
         cells[label] = f"{found.text} ({found.interval})" if found is not None else ""
         if arm.num_trainings > 1:
-            cells["its dearest training"] = f"{arm.by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
+            cells["its dearest training"] = f"{arm.average_by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
     return cells | extra
 
 
@@ -132,7 +132,7 @@ def main() -> None:
     parser.add_argument("--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS"))
     parser.add_argument("--table", nargs=2, metavar=("FILE", "MODEL"), help="a measured table in place of the scenario's profile")
     given = parser.parse_args()
-    base, profile = resolve(given.scenario, given.table and profile_from_tables(load_tables(Path(given.table[0]), given.table[1])))
+    base, profile = resolve(given.scenario, given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])))
     for number, row in enumerate(itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)):
         cells = compare(Pair(fleet(base, *row), profile), given)
         if not number:

@@ -18,14 +18,14 @@ import numpy as np
 
 from benchmarks.goals import load_worlds, on_uplink, read_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import with_settings
+from drlctl.envs.scenario import override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.transport.link_rates import TraceRate
 
@@ -63,7 +63,7 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 def make_case(world: Pair, objective: str, num_devices: int) -> Pair:
     settings = [*OBJECTIVES[objective], f"topology.num_devices={num_devices}", f"workload.num_requests={300 if num_devices == 1 else 100}"]
-    return Pair(with_settings(world.scenario, settings), world.profile)
+    return Pair(override_settings(world.scenario, settings), world.profile)
 
 
 def main() -> None:
@@ -82,12 +82,12 @@ def main() -> None:
         rates = [write_uplinks(getattr(given, part), Path(folder, part)) for part in ("fit", "test")]
         for num_devices, (name, world), objective in itertools.product(given.devices, load_worlds(given.table).items(), given.objectives):
             fit, test = (on_uplink(make_case(world, objective, num_devices), rate) for rate in rates)
-            tuned = with_queue_factors(*fit)
+            tuned = add_queue_factors(*fit)
             catalogue = build_catalogue_costs(tuned, fit.profile)
             sim = VectorSim(*test, NUM_CAMERAS // num_devices, decisions=catalogue.decisions, expected_error=True, pool_size=1)
             costs, late = play(sim, QueuePrice(catalogue))
             bundles = [train(tuned, fit.profile, algo=given.algo, seed=seed, out_dir=Path(folder, "run")).bundle for seed in given.seeds]
-            policies: list[BatchPolicy] = [QueuePrice(untuned(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles)]
+            policies: list[BatchPolicy] = [QueuePrice(remove_tuning(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles)]
             cells = [describe(sim, policy, costs) for policy in policies]
             print(f"| {name} | {objective} | {num_devices} | {costs.mean():.3f}; {late:.2%} | {' | '.join(cells)} |", flush=True)
 

@@ -24,15 +24,15 @@ from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import load_scenario, with_settings
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.scenario import load_scenario, override_settings
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.messages.goals import Goals
-from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.transport.link_rates import TraceRate
 
@@ -49,8 +49,8 @@ def load_worlds(table: Path | None) -> dict[str, Pair]:
     """The two shipped models, and that of a table, with the heartbeats of a site."""
     worlds = {name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")}
     if table is not None:
-        profile = profile_from_tables(load_tables(table, ""))
-        worlds[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).of_model(profile.model), profile)
+        profile = build_table_profile(load_tables(table, ""))
+        worlds[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile)
     return {name: Pair(*world) for name, world in worlds.items()}
 
 
@@ -97,7 +97,7 @@ def find_meeting(run: GoalRun) -> np.ndarray:
 
 def compare(name: str, world: Pair, budget: str) -> None:
     short, profile = world
-    period_s = NUM_REQUESTS / mean_rate_per_s(short.workload)
+    period_s = NUM_REQUESTS / compute_mean_rate_per_s(short.workload)
 
     def run(goals: Goals, policy: BatchPolicy) -> GoalRun:
         scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
@@ -108,7 +108,7 @@ def compare(name: str, world: Pair, budget: str) -> None:
     goals = Goals(in_time=0.99, period_s=period_s, **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
-    catalogue = build_catalogue_costs(with_queue_factors(replace(anywhere, goals=goals), profile), profile)
+    catalogue = build_catalogue_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
     runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
     runs["generalist without prices"] = run(goals, hide_prices(make_generalist(catalogue)))
     fixed = []
@@ -134,9 +134,9 @@ def main() -> None:
     print("| world | budget | policy | in time | ms | most used | meet | possible | say out of reach | say at risk |\n" + "|---" * 10 + "|")
     with tempfile.TemporaryDirectory() as folder:
         for name, (scenario, profile) in load_worlds(given.table).items():
-            rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / mean_rate_per_s(scenario.workload), Path(folder, name))
+            rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))
             for budget in SHARES:
-                compare(name, on_uplink(Pair(with_settings(scenario, ["objective.error=20"]), profile), rate), budget)
+                compare(name, on_uplink(Pair(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ def server(keys: str) -> Iterator[str]:
 
 
 def serve(keys: str) -> None:
-    with Context(keys) as context, closing(context.router()) as router:
+    with Context(keys) as context, closing(context.open_router()) as router:
         print(router.address, flush=True)
         poller = Poller([router])
         while True:
@@ -57,7 +57,7 @@ def main() -> None:
         keys = Path(folder) / "keys"
         make_keys(keys)
         context = stack.enter_context(Context(str(keys)))
-        dealers = [stack.enter_context(closing(context.dealer(stack.enter_context(server(each))))) for each in ("", str(keys))]
+        dealers = [stack.enter_context(closing(context.open_dealer(stack.enter_context(server(each))))) for each in ("", str(keys))]
         for name, num_bytes in SIZES.items():
             rounds = [[round_trips_s(dealer, num_bytes) for dealer in dealers] for _ in range(ROUNDS)]
             plain, secured = (statistics.median(times) * 1e6 for times in zip(*rounds, strict=True))

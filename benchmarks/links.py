@@ -35,7 +35,7 @@ from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, StartEpisode, Submit
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.link_rates import GRID_S
-from drlctl.runtime.transport.session import session_ids
+from drlctl.runtime.transport.session import make_session_ids
 from drlctl.runtime.transport.tcp_model import PACKET_BYTES
 
 SCENARIO = """name = "my"
@@ -79,7 +79,7 @@ class Experiments:
         self._model_dir = model_dir
         self._trace = trace
         self._to_edge = Decision(model=manifest.model, variant="fp32", cuts=(0, manifest.num_stages), exit=len(manifest.exit_ends) - 1)
-        self._ids = session_ids()
+        self._ids = make_session_ids()
         self._bundle = site.work / "train" / "bundle"
 
     def deploy(self) -> None:
@@ -248,7 +248,9 @@ class Experiments:
             )
             for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
-                pictures = [(at_s, examples.sent(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)]
+                pictures = [
+                    (at_s, examples.get_sent_inputs(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)
+                ]
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
                 for _ in range(MAX_ATTEMPTS):
                     meter = StealMeter()

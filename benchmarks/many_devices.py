@@ -29,22 +29,22 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.policy.generalist import generalist_for
+from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.release import Release, read_release
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, ended_of
+from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, summarise_outcome
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer
-from drlctl.site.members import changing_members
-from drlctl.site.releases import ReleaseFolder, RolloutMode, site_key
+from drlctl.site.members import edit_members
+from drlctl.site.releases import ReleaseFolder, RolloutMode, read_site_key
 
 NUM_SLOW, SLOWDOWN = 20, 5.0
 DEVICES_IN_CONTEXT = 500
@@ -136,7 +136,7 @@ class SimulatedDevice:
         self._next_at_s = self._next_at_s if digest else now_s + self._random.expovariate(self._rate_per_s)
         while self.is_active and digest and self._next_at_s <= now_s:
             seen = replace(self._seen, request_id=next(self._ids), deadline_s=self._model.deadline_s)
-            ended.append(ended_of(seen.request_id, self._outcome()))
+            ended.append(summarise_outcome(seen.request_id, self._outcome()))
             origin = messages.DecisionOrigin(observation=seen, reason="policy", digest=used, age_s=now_s - self._next_at_s)
             origins.append(replace(origin, turn=turn.number if turn is not None else None))
             self._next_at_s += self._random.expovariate(self._rate_per_s)
@@ -228,9 +228,9 @@ class Steps:
 def release(site: Path, bundle: Bundle, mode: RolloutMode) -> int:
     """Order a release without models, and return its number."""
     folder = ReleaseFolder(site)
-    with folder.writing():
+    with folder.hold_lock():
         policies = {bundle.manifest.cost_model.model: folder.add_policy(ModelPolicy(bundle))}
-        return folder.order(folder.add(Release(number=1, models=(), policies=policies), site_key(site)).release.number, mode).number
+        return folder.order(folder.add(Release(number=1, models=(), policies=policies), read_site_key(site)).release.number, mode).number
 
 
 def main() -> None:
@@ -242,12 +242,12 @@ def main() -> None:
     options = parser.parse_args()
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         profile = replace(load_profile(path), speeds=(messages.Speed(),) * 3)
-    first, second = (generalist_for(profile, created_at=f"{year}-01-01T00:00:00+00:00") for year in (2025, 2026))
-    keys = {f"device-{number}": OwnKey(new_seed()) for number in range(options.devices)}
+    first, second = (pack_generalist(profile, created_at=f"{year}-01-01T00:00:00+00:00") for year in (2025, 2026))
+    keys = {f"device-{number}": OwnKey(generate_seed()) for number in range(options.devices)}
     with contextlib.ExitStack() as stack:
         site = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         prepare_site(site, f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
-        with changing_members(site) as members:
+        with edit_members(site) as members:
             members.has_open_pages = True
             for name, key in keys.items():
                 members.add(name, key.public, "device")
@@ -261,7 +261,7 @@ def main() -> None:
         devices = []
         for context, (name, key) in zip(itertools.cycle(contexts), keys.items()):
             node, follower = (
-                stack.enter_context(contextlib.closing(context.dealer(str(controller.ready["address"]), own=key))) for _ in "ab"
+                stack.enter_context(contextlib.closing(context.open_dealer(str(controller.ready["address"]), own=key))) for _ in "ab"
             )
             devices.append(SimulatedDevice(name, node, follower, first.manifest.cost_model, options.rate))
         measure(

@@ -20,7 +20,7 @@ from typing import Any
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.scenario import load_scenario
-from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.keys.keyring import Keyring
@@ -192,7 +192,7 @@ class Site:
 
     def start_node(self, tier: Tier) -> None:
         """Start a machine again.  The first time, it joins."""
-        token = [] if self.keys(tier).exists() else [new_token(self.folder, tier, 3600.0)[0]]
+        token = [] if self.keys(tier).exists() else [issue_token(self.folder, tier, 3600.0)[0]]
         listen = f"tcp://{self.network.everywhere}:{PORTS[tier]}"
         self.start(tier, tier, "join", *token, "--folder", tier, "--name", tier, "--listen", listen, "--http", "")
 

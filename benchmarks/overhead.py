@@ -46,7 +46,7 @@ class Reference:
         self.hops = [sizes(Submit(request_id=1 << 40, model=decision.model, deadline_s=1.0, decision=decision), [image])]
         tensors = [image]
         for tier in TIERS:
-            start, stop = manifest.stage_range(decision, tier)
+            start, stop = manifest.get_stage_range(decision, tier)
             if tier != "device" and start < manifest.end(decision):
                 self.hops.append(sizes(Work(request_id=1 << 40, decision=decision, stage=start, budget_s=1.0), tensors))
             if start < stop:

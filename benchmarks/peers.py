@@ -41,7 +41,7 @@ from scipy import stats
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.host.child import THREAD_VARIABLES
-from drlctl.runtime.host.limits import describe_processor, usable_cores
+from drlctl.runtime.host.limits import count_usable_cores, describe_processor
 from drlctl.runtime.messages import Tier
 from drlctl.site.machine import NodeOptions
 
@@ -87,7 +87,7 @@ class Row:
         """Requests per second of several callers, and the median seconds of one."""
         assert self._application.stdin is not None
         self._signal(signal.SIGCONT)
-        self._application.stdin.write(f"{2 * usable_cores()} {duration_s}\n1 {duration_s / 2}\n".encode())
+        self._application.stdin.write(f"{2 * count_usable_cores()} {duration_s}\n1 {duration_s / 2}\n".encode())
         self._application.stdin.flush()
         several, one = self._read(), self._read()
         self._signal(signal.SIGSTOP)

@@ -35,12 +35,12 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
 from drlctl.operate.status import Questions, SystemStatus
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.keys.identity import with_key
+from drlctl.runtime.keys.identity import insert_key
 from drlctl.runtime.messages import ControllerReport, StatusReport, Tier
 from drlctl.runtime.transport.sockets import Context
-from drlctl.site.machine import NodeOptions, own_key
+from drlctl.site.machine import NodeOptions, ensure_own_key
 from drlctl.site.releases import ReleaseFolder
 
 RATE_PER_S, NUM_INPUTS, SIDE, CHANNELS, DISK_BYTES = 20, 16, 48, 48, 40 << 20
@@ -106,7 +106,7 @@ class Site:
             listen = f"tcp://127.0.0.1:{ports[name]}"
             machine = prepare_node(self.site, name, tier, NodeOptions(listen=listen, http=""), f"node-{name}")
             assert machine is not None
-            self.addresses[name] = with_key(listen, own_key(self.site / f"node-{name}").public) if machine.needs_keys else listen
+            self.addresses[name] = insert_key(listen, ensure_own_key(self.site / f"node-{name}").public) if machine.needs_keys else listen
             self.addresses["controller"] = machine.controller
         self.disk.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk], check=True)
@@ -214,14 +214,14 @@ def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: r
     """Every third order is a rollback, and every fourth release has a trial.  One or two processes are killed during each."""
     for number in range(num_orders):
         folder = ReleaseFolder(site.site)
-        present = folder.read(folder.present()).release.versions["net"]
+        present = folder.read(folder.find_present()).release.versions["net"]
         new = rng.choice([version for version in versions if version.name != present])
         is_back = number % 3 == 2 and bool(folder.state().earlier)
         arguments = "rollback" if is_back else f"release {new.folder} {'--trial' if number % 4 == 0 else '--no-trial'}"
-        before = folder.last_order()
+        before = folder.read_last_order()
         ordering = threading.Thread(target=site.order, args=(arguments,))
         ordering.start()
-        while ordering.is_alive() and folder.last_order() == before:
+        while ordering.is_alive() and folder.read_last_order() == before:
             time.sleep(0.01)
         for name in rng.sample(KILLED, rng.choice((1, 2))):
             time.sleep(rng.uniform(0.0, 1.5))
@@ -234,9 +234,9 @@ def roll_onto_full_disk(site: Site, new: Version) -> None:
     """The edge has only the files of its release, because it would remove others to make room."""
     site.until(lambda status: is_settled(status) and len(status.nodes["edge"].release.held) == 1)
     folder = ReleaseFolder(site.site)
-    release, release_file = folder.read(folder.present())
+    release, release_file = folder.read(folder.find_present())
     (model,) = release.models
-    needed = {file.sha256 for file in (release_file, model.manifest, *stored_files(folder.manifest(model)))}
+    needed = {file.sha256 for file in (release_file, model.manifest, *list_stored_files(folder.manifest(model)))}
     for path in site.disk.glob("[0-9a-f]" * 64):
         if path.name not in needed:
             path.unlink()
@@ -253,7 +253,7 @@ def roll_onto_full_disk(site: Site, new: Version) -> None:
 
 def damage(folder: Path, version: Version) -> None:
     """Change one bit of the version's largest file in a store."""
-    path = folder / max(stored_files(load_manifest(version.folder)), key=lambda file: file.num_bytes).sha256
+    path = folder / max(list_stored_files(load_manifest(version.folder)), key=lambda file: file.num_bytes).sha256
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)

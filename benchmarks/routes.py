@@ -22,10 +22,10 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.live.system import LiveSystem
-from drlctl.envs.objective import cost
+from drlctl.envs.objective import compute_cost
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.running.rollout import run_episode, run_on_all_devices
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -45,12 +45,12 @@ def live_episode(scenario: Scenario, profile: Profile, killed: str, seed: int) -
     folders = ensure_models(scenario.models)
     manifest = load_manifest(folders[0])
     examples = load_sample(folders[0], "test")
-    duration_s = scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
+    duration_s = scenario.workload.num_requests / compute_mean_rate_per_s(scenario.workload)
     with launch_nodes(with_spare, *folders, num_devices=topology.num_devices) as nodes, contextlib.ExitStack() as stack:
         nodes.processes[SPARE].stop()
         systems = [
             stack.enter_context(LiveSystem(scenario, nodes.addresses[name], "", manifest, examples, profile=profile, index=index))
-            for index, name in enumerate(topology.names("device"))
+            for index, name in enumerate(topology.list_names("device"))
         ]
         systems[0].other_devices = tuple(systems[1:])
         kill = threading.Timer(duration_s / 3, nodes.processes[killed].signal, [signal.SIGKILL])
@@ -64,7 +64,7 @@ def live_episode(scenario: Scenario, profile: Profile, killed: str, seed: int) -
 def figures(scenario: Scenario, outcomes: Sequence[Outcome]) -> tuple[float, float]:
     """The mean cost, and the share of the requests that are answered in time."""
     in_time = [outcome.status == "ok" and outcome.latency_s <= outcome.deadline_s for outcome in outcomes]
-    return float(np.mean([cost(scenario.objective, outcome) for outcome in outcomes])), float(np.mean(in_time))
+    return float(np.mean([compute_cost(scenario.objective, outcome) for outcome in outcomes])), float(np.mean(in_time))
 
 
 def main() -> None:

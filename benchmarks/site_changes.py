@@ -24,12 +24,12 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.host.limits import allow_open_files
-from drlctl.runtime.inference.engine import random_inputs
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.inference.engine import make_random_inputs
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.messages import ControllerReport, Decision, StatusQuery
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.sockets import Context
-from drlctl.site.members import changing_members
+from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 
 SMALL_MODEL = "digits-cnn"
@@ -48,7 +48,7 @@ def ask_edge(site: Site) -> float:
     """The latency of a request that the device sends to the edge; 0 without an answer."""
     manifest = load_manifest(ensure_model(SMALL_MODEL))
     decision = Decision(model=SMALL_MODEL, variant="fp32", exit=len(manifest.exit_ends) - 1, cuts=(0, manifest.num_stages))
-    (picture,) = random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
+    (picture,) = make_random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
     with site.client() as device:
         outcome = device.infer(SMALL_MODEL, picture, 5.0, decision)
     return outcome.latency_s if outcome.status == "ok" and outcome.decision == decision else 0.0
@@ -70,8 +70,8 @@ def count_devices(site: Site) -> int:
 
 @contextmanager
 def simulate_members(site: Site, number: int) -> Iterator[None]:
-    keys = {f"camera-{index}": OwnKey(new_seed()) for index in range(number)}
-    with changing_members(site.folder) as members:
+    keys = {f"camera-{index}": OwnKey(generate_seed()) for index in range(number)}
+    with edit_members(site.folder) as members:
         for name, key in keys.items():
             members.add(name, key.public, "device")
     releases = ReleaseFolder(site.folder)
@@ -82,7 +82,7 @@ def simulate_members(site: Site, number: int) -> Iterator[None]:
         contexts = [stack.enter_context(Context()) for _ in range(0, number, DEVICES_IN_CONTEXT)]
         devices = []
         for context, (name, key) in zip(itertools.cycle(contexts), keys.items()):
-            node, follower = (stack.enter_context(closing(context.dealer(address, own=key))) for _ in "ab")
+            node, follower = (stack.enter_context(closing(context.open_dealer(address, own=key))) for _ in "ab")
             devices.append(SimulatedDevice(name, node, follower, model, 1e-9))
             devices[-1].error = "it is simulated"  # so it fetches nothing
             time.sleep(0.005)

@@ -37,27 +37,27 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.envs.cost.catalogue import build_catalogue_costs
-from drlctl.envs.job_config import decided_tau, fixed_tau
+from drlctl.envs.job_config import make_decided_tau, make_fixed_tau
 from drlctl.envs.live.system import launch_live
-from drlctl.envs.objective import OutcomeQuantities, cost
+from drlctl.envs.objective import OutcomeQuantities, compute_cost
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import draw_requests
-from drlctl.experiments.results.stats import mean_interval, saving_interval
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.results.stats import estimate_mean, estimate_saving
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.evaluate import schedule as schedule_turns
 from drlctl.experiments.running.rollout import WithTau, run_episode
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT
-from drlctl.policy.fallback import NODE_ENTRY, cost_model_file
+from drlctl.policy.fallback import NODE_ENTRY, stage_cost_model
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, RoundResults, TrainingRuns
 from drlctl.runtime.transport.link_rates import TraceRate
-from drlctl.workflows.comparison.policies import learned_rule
+from drlctl.workflows.comparison.policies import make_learned_rule
 from drlctl.workflows.profiles.profiling import ensure_pair
 
 NUM_WINDOWS = 10
@@ -105,7 +105,7 @@ class Episodes:
             rule.reset(0)
         requests, loss = np.zeros(sim.num_envs), np.full(sim.num_envs, job.initial_loss)
         for _ in range(sim.num_requests):
-            step = sim.step(actions[policy.choose(raw)], job.rows_of(rule.choose_taus(raw)) if rule is not None else None)
+            step = sim.step(actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw)) if rule is not None else None)
             requests += step.job_reward - step.reward
             loss -= step.loss_drop
             raw = step.raw
@@ -146,7 +146,7 @@ def hindsight(
     windows = np.minimum(NUM_WINDOWS * arrival_s / arrival_s[-1], NUM_WINDOWS - 1).astype(np.int64)
 
     def following(taus: Indices, windows: Indices) -> Contender:
-        return Contender(fixed.policy, TauControl(decided_tau(scenario.fit, fixed.tau.spec.tau), Schedule(taus, windows)))
+        return Contender(fixed.policy, TauControl(make_decided_tau(scenario.fit, fixed.tau.spec.tau), Schedule(taus, windows)))
 
     def improved(taus: Indices, changed: slice) -> Indices:
         tried = taus.repeat(len(choices), axis=0)
@@ -206,7 +206,7 @@ class Savings:
         total, requests, loss = np.array(runs).transpose(1, 0, 2)
         savings = self._reference.total - total
         of_episodes: np.ndarray = savings.mean(axis=0)
-        saves = mean_interval(list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else [])
+        saves = estimate_mean(list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else [])
         means = f"{total.shape[1]:>9}{total.mean():>8.0f}{requests.mean():>10.0f}{loss.mean():>11.3f}"
         print(f"{name:<44}{means}{saves.mean:>8.1f}  {f'{saves.low:.1f} to {saves.high:.1f}':<16}{note}", flush=True)
         return of_episodes
@@ -218,7 +218,7 @@ def print_header(title: str) -> None:
 
 def learned(bundle: Bundle, scenario: Scenario) -> Contender:
     policy = BundlePolicy(bundle)
-    spec = learned_rule(bundle, scenario)
+    spec = make_learned_rule(bundle, scenario)
     assert spec is not None, "the bundle must be trained beside a job"
     return Contender(policy, TauControl(spec, policy))
 
@@ -241,7 +241,7 @@ def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds
     most = Savings(Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show("best schedule of a forecast", forecast)
     least = other.show("that schedule, at other paces", forecast)
     for word, left in (("at least", most), ("at most", least)):
-        luck = saving_interval(list(left[:, None]), list(whole[:, None]))
+        luck = estimate_saving(list(left[:, None]), list(whole[:, None]))
         if luck is not None:
             print(f"lucky timing is {word} {luck.mean:.0%} of the saving in hindsight ({luck.low:.0%} to {luck.high:.0%})", flush=True)
 
@@ -253,7 +253,7 @@ def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauContro
     columns = ("seed", "cost", "requests", "last loss", "rounds", "mean tau", "missed", "fallbacks", "simulated")
     print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
     with (
-        cost_model_file(catalogue) as path,
+        stage_cost_model(catalogue) as path,
         closing(launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(path))) as system,
     ):
         for name, seed in schedule_turns(list(taus), seeds):
@@ -262,7 +262,7 @@ def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauContro
             episode = run_episode(system, ruled, seed, num_requests=scenario.num_requests)
             job, outcomes = episode.job, episode.outcomes
             assert job is not None
-            requests = sum(cost(scenario.objective, outcome) for outcome in outcomes)
+            requests = sum(compute_cost(scenario.objective, outcome) for outcome in outcomes)
             total = requests + scenario.objective.loss_drop * job.final_loss
             missed = np.mean([OutcomeQuantities(outcome).miss for outcome in outcomes])
             fallbacks = np.mean([outcome.decided_by == "fallback" for outcome in outcomes])
@@ -294,7 +294,7 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     options = parse_options()
     scenario, profile = ensure_pair(load_scenario(options.scenario, settings=options.set), path=options.profile)
-    known = with_queue_factors(on_traces(scenario, options.traces[0], options.tech) if options.traces else scenario, profile)
+    known = add_queue_factors(on_traces(scenario, options.traces[0], options.tech) if options.traces else scenario, profile)
     new = on_traces(known, options.traces[1], options.tech) if options.traces else known
 
     trained = (train(known, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle for seed in range(options.trainings))
@@ -321,7 +321,7 @@ def main() -> None:
         taus = known.job.taus
         row = taus.index(fixed.tau.spec.tau)
         for tau in taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]:  # on other traces, another fixed tau may be the best
-            table.show(f"fixed tau {tau}", ruled(TauControl(fixed_tau(known.fit, tau))))
+            table.show(f"fixed tau {tau}", ruled(TauControl(make_fixed_tau(known.fit, tau))))
     if options.hindsight:
         show_hindsight(new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))
     if options.real:
@@ -329,7 +329,7 @@ def main() -> None:
         show_policies("the same episodes with the model", profile, options.real, [FIXED, "threshold tau"])
     if options.live:
         live = rules | ({"learned": agents[0].tau} if agents else {})
-        show_live(for_evaluation(new), profile, live, options.live)
+        show_live(adapt_for_evaluation(new), profile, live, options.live)
 
 
 if __name__ == "__main__":

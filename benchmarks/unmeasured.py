@@ -21,16 +21,16 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds, profile_at_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds, fit_to_speeds
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.variation import with_edge_load
+from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import WorkloadConfig
-from drlctl.policy.generalist import generalist_for, within_profile
+from drlctl.policy.generalist import pack_generalist, restrict_to_profile
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 
@@ -60,7 +60,7 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
 
     own = between(3, 30) if rng.random() < 0.7 else between(1 / 30, 3)
     speeds: dict[Tier, TierSpeed] = {"device": machine(own, max(own, 0.5)), "edge": server(), "cloud": server()}
-    profile = replace(profile_at_speeds(reference, speeds), has_cloud=bool(rng.random() < 0.5))
+    profile = replace(fit_profile_to_speeds(reference, speeds), has_cloud=bool(rng.random() < 0.5))
     device_s = profile.machines["device"].full_model_s
     median = between(1, 200) * 125_000
     rate = CellularRate(median_bytes_per_s=median, sigma=rng.uniform(0.2, 1.2)) if rng.random() < 0.6 else ConstantRate(bytes_per_s=median)
@@ -73,19 +73,19 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
     per_s = between(0.5, 30)
     deadline_s = 2.0 if rng.random() < 2 / 3 else between(0.15, 0.75)
     workload = WorkloadConfig(num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s)
-    scenario = within_profile(Scenario(name="random", topology=topology, workload=workload, goals=Goals(changed_answers=1)), profile)
+    scenario = restrict_to_profile(Scenario(name="random", topology=topology, workload=workload, goals=Goals(changed_answers=1)), profile)
     others = max(0.0, rng.uniform(-0.9, 0.9))
-    return World(replace(scenario, background=with_edge_load(scenario, profile, others)), profile, speeds, per_s * device_s)
+    return World(replace(scenario, background=scale_background(scenario, profile, others)), profile, speeds, per_s * device_s)
 
 
 def costs_in(world: World, bundle: Bundle) -> list[float]:
     """Mean costs of the fitted generalist, the fitted queue price, the generalist without the fit, and the device alone."""
     given = bundle.manifest.cost_model
-    fitted = at_speeds(given, world.speeds)
+    fitted = fit_to_speeds(given, world.speeds)
     alone = fitted.restrict([each for each in fitted.decisions if each.cuts[0] == fitted.exit_ends[each.exit]])
     held_out = HeldOut(world.scenario, world.profile, given.decisions, NUM_EPISODES)
-    policies = (BundlePolicy(bundle.fitted(fitted)), QueuePrice(fitted), BundlePolicy(bundle), QueuePrice(alone))
-    return [float(held_out.costs_of(policy).mean()) for policy in policies]
+    policies = (BundlePolicy(bundle.replace_cost_model(fitted)), QueuePrice(fitted), BundlePolicy(bundle), QueuePrice(alone))
+    return [float(held_out.evaluate_policy(policy).mean()) for policy in policies]
 
 
 GROUPS: dict[str, Callable[[World], bool]] = {
@@ -107,8 +107,8 @@ def main() -> None:
     rng = np.random.default_rng(given.seed)
     worlds, rows = [], []
     for model_dir in given.model_dirs:
-        reference = reference_profile(model_dir, PICTURE_CODECS)
-        bundle = generalist_for(reference, load_scenario("local", settings=["goals.changed_answers=1"]))
+        reference = build_reference_profile(model_dir, PICTURE_CODECS)
+        bundle = pack_generalist(reference, load_scenario("local", settings=["goals.changed_answers=1"]))
         for _ in range(given.worlds):
             worlds.append(draw_world(reference, rng))
             rows.append(costs_in(worlds[-1], bundle))

@@ -16,7 +16,6 @@ html_title = "drlctl"
 html_show_sourcelink = False
 
 
-
 def add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
     """Make the navigation from the sections and links of index.md.  That file has no toctree, because GitHub would show it as code."""
     if page != "index":

@@ -16,7 +16,7 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.configs import Algorithm
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -30,9 +30,9 @@ from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.extras import require
-from drlctl.runtime.progress import silent
+from drlctl.runtime.progress import ignore_progress
 from drlctl.workflows.comparison.policies import LEARNED
-from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, policies_of
+from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, make_part_policies
 from drlctl.workflows.jobs import fitting
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def train(
     from drlctl.agents.training import train as training  # it imports torch
 
     chosen, measured = resolve(scenario, profile)
-    return training.train(with_queue_factors(chosen, measured), measured, algo=algo, timesteps=timesteps, seed=seed, out_dir=Path(out))
+    return training.train(add_queue_factors(chosen, measured), measured, algo=algo, timesteps=timesteps, seed=seed, out_dir=Path(out))
 
 
 def evaluate(
@@ -87,7 +87,7 @@ def evaluate(
         reference=reference,
         num_episodes=episodes,
         root=Path(out),
-        progress=silent,
+        progress=ignore_progress,
     )
     return summary
 
@@ -113,9 +113,9 @@ def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, se
     )
     check_bundles(part)
     decisions = build_cost_model(measured, chosen)
-    (made,) = policies_of(part, decisions)[name]
+    (made,) = make_part_policies(part, decisions)[name]
     episode = run_episode(EventSystem(chosen, measured, split=SPLIT), made, seed, fallback=QueuePrice(decisions))
-    records = Annotator("", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends)).records(episode)
+    records = Annotator("", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends)).make_records(episode)
     return sorted(records, key=lambda record: record.request_id)
 
 
@@ -125,7 +125,7 @@ def fit(scenario: AnyScenario = "calm", *, out: str | Path = "runs") -> FitRun:
     The run gets a folder in `out`.  Raises InvalidConfig for the job, InvalidDataset for its data, SystemFailure if a node fails.
     """
     chosen = scenario if isinstance(scenario, Scenario) else load_scenario(scenario)
-    return fitting.fit(chosen, [chosen.fit], root=Path(out), run_name=None, progress=silent)
+    return fitting.fit(chosen, [chosen.fit], root=Path(out), run_name=None, progress=ignore_progress)
 
 
 def load_policy(bundle: str | Path) -> Policy:

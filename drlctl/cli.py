@@ -36,7 +36,7 @@ from drlctl.commands import (
 )
 from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.console.exit_codes import report as report_error
-from drlctl.runtime.host.signals import Terminated, raising_on_signal
+from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
 EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items())
 
@@ -56,7 +56,7 @@ class Commands(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         """Run the command.  `ctx` is typer's context."""
         try:
-            with raising_on_signal():
+            with raise_on_signal():
                 return super().invoke(ctx)
         except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
             raise
@@ -71,7 +71,7 @@ class Commands(TyperGroup):
         """Write the commands with their summaries, in groups."""
         width = max(map(len, self.commands))
         for heading, modules in GROUPS.items():
-            named = [(_name(module), self.commands[_name(module)]) for module in modules]
+            named = [(_get_name(module), self.commands[_get_name(module)]) for module in modules]
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), command.get_short_help_str(formatter.width)) for name, command in named])
 
@@ -86,7 +86,7 @@ class Command(TyperCommand):
         return super().parse_args(ctx, args)
 
 
-def _name(module: Any) -> str:
+def _get_name(module: Any) -> str:
     return str(module.__name__.rpartition(".")[2])
 
 
@@ -107,9 +107,9 @@ app = typer.Typer(
 )
 for module in (module for modules in GROUPS.values() for module in modules):
     if hasattr(module, "app"):
-        app.add_typer(module.app, name=_name(module))
+        app.add_typer(module.app, name=_get_name(module))
     else:
-        app.command(_name(module), cls=Command)(module.command)
+        app.command(_get_name(module), cls=Command)(module.command)
 
 
 def show_version(wanted: bool) -> None:
@@ -138,6 +138,6 @@ def options(
 
     guard_plain_warnings()
     if allow:
-        from drlctl.runtime.training.access import ALLOW_VARIABLE, allowed_names
+        from drlctl.runtime.training.access import ALLOW_VARIABLE, list_allowed_names
 
-        os.environ[ALLOW_VARIABLE] = ",".join(allowed_names(allow))
+        os.environ[ALLOW_VARIABLE] = ",".join(list_allowed_names(allow))

@@ -19,13 +19,13 @@ BURST_REQUESTS = 32
 """About the number of requests over which a device averages its load."""
 
 
-def replayed_arrivals(path: str, seed: int, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
+def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
     """float64 [count]: a device's arrivals from a random line of the file on, which repeats. The whole file would have this mean rate.
 
     For one seed, the file's devices begin equally long before their last arrivals.  So they keep the busy times that they share.
     Raises InvalidConfig for a file that cannot be read, or that has no two different times.
     """
-    of_devices = _relative_gaps(path)
+    of_devices = _read_relative_gaps(path)
     turn, place = divmod(device, len(of_devices))
     longest = max(of_devices, key=np.sum)
     before_end = longest[np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest)) :].sum()
@@ -37,13 +37,13 @@ def replayed_arrivals(path: str, seed: int, rate_per_s: float, count: int, devic
 
 
 def find_burst_gap(path: str) -> float:
-    """The mean gap in the file's heaviest burst, divided by the mean of all its gaps.  Raises like `replayed_arrivals`."""
-    sums = (np.convolve(gaps, np.ones(BURST_REQUESTS), "valid").min() for gaps in _relative_gaps(path))
+    """The mean gap in the file's heaviest burst, divided by the mean of all its gaps.  Raises like `replay_arrival_times`."""
+    sums = (np.convolve(gaps, np.ones(BURST_REQUESTS), "valid").min() for gaps in _read_relative_gaps(path))
     return float(min(sums)) / BURST_REQUESTS
 
 
 @lru_cache(maxsize=4)
-def _relative_gaps(path: str) -> list[np.ndarray]:
+def _read_relative_gaps(path: str) -> list[np.ndarray]:
     """For each device of the file, the gaps between its sorted times, divided by the mean of all gaps."""
     try:
         with (gzip.open if path.endswith(".gz") else open)(path, "rt", encoding="utf-8-sig", newline="") as file:
@@ -52,7 +52,7 @@ def _relative_gaps(path: str) -> list[np.ndarray]:
         raise InvalidConfig(f"cannot read workload.arrivals {path}: {exc}") from exc
     by_device: dict[str, list[float]] = {}
     for place, (number, row) in enumerate(rows):
-        if (time_s := _seconds(row[0])) is not None:
+        if (time_s := _parse_seconds(row[0])) is not None:
             by_device.setdefault(row[-1] if rows[0][1] == DEVICE_HEADER else "", []).append(time_s)
         elif place:  # the first line may be a header
             raise InvalidConfig(f"{path}, line {number}: expected seconds or a time like 2026-01-31 08:00:00.25, got {row[0][:40]!r}")
@@ -64,16 +64,16 @@ def _relative_gaps(path: str) -> list[np.ndarray]:
     return [each / mean_s for each in gaps]
 
 
-def _seconds(cell: str) -> float | None:
+def _parse_seconds(cell: str) -> float | None:
     try:
         if abs(float(cell)) < 1e18:
             return float(cell)
         return None
     except ValueError:
-        return _timestamp_s(cell.strip())
+        return _parse_timestamp_s(cell.strip())
 
 
-def _timestamp_s(text: str) -> float | None:
+def _parse_timestamp_s(text: str) -> float | None:
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:

@@ -37,9 +37,9 @@ def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generato
         case "none":
             return picture
         case "brightness":  # the same random value for all pixels
-            return _levels(picture + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
+            return _round_to_uint8(picture + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
         case "noise":  # independent for every pixel
-            return _levels(picture + rng.normal(0.0, NOISE_LEVELS, picture.shape))
+            return _round_to_uint8(picture + rng.normal(0.0, NOISE_LEVELS, picture.shape))
         case "shift":  # the border is repeated
             height, width = picture.shape[-2:]
             down, right = rng.integers(-SHIFT_PIXELS, SHIFT_PIXELS, size=2, endpoint=True)
@@ -48,7 +48,7 @@ def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generato
             return picture[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
 
 
-def _levels(values: np.ndarray) -> np.ndarray:
+def _round_to_uint8(values: np.ndarray) -> np.ndarray:
     grey: np.ndarray = np.clip(np.rint(values), 0, 255).astype(np.uint8)
     return grey
 
@@ -83,7 +83,7 @@ def draw_examples(config: InputsConfig, rng: np.random.Generator, num_requests: 
     if config.zipf_exponent is None:
         examples = rng.integers(num_examples, size=num_requests)
     else:
-        examples = rng.permutation(num_examples)[_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
+        examples = rng.permutation(num_examples)[_draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
     if config.frames_per_picture > 1:
         new = rng.random(num_requests) < 1 / config.frames_per_picture
         examples = examples[np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))]
@@ -98,12 +98,12 @@ def draw_perturbed(config: InputsConfig, seed: int, num_requests: int) -> np.nda
     return rng.random(num_requests) < config.perturbed_fraction
 
 
-def perturbed_picture(config: InputsConfig, seed: int, index: int, picture: np.ndarray) -> np.ndarray:
+def perturb_picture(config: InputsConfig, seed: int, index: int, picture: np.ndarray) -> np.ndarray:
     """Perturb the picture of request `index`.  Raises InvalidTensor unless it is uint8 [..., H, W]."""
     return perturb(config.perturbation, picture, np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]))
 
 
-def _zipf_ranks(exponent: float, rng: np.random.Generator, count: int, num_ranks: int) -> np.ndarray:
+def _draw_zipf_ranks(exponent: float, rng: np.random.Generator, count: int, num_ranks: int) -> np.ndarray:
     """Draw ranks 0..num_ranks - 1, int64 [count].  The probability of rank r is proportional to (r + 1)^-exponent."""
     cumulative = np.cumsum(np.arange(1, num_ranks + 1, dtype=np.float64) ** -exponent)
     ranks: np.ndarray = np.searchsorted(cumulative, rng.random(count) * cumulative[-1], side="right")

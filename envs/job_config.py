@@ -53,22 +53,22 @@ def check_beside(job: JobConfig, fit: FitJob) -> None:
     require(highest <= fit.tau.max_tau, f"fit.tau.max_tau must be at least {highest}, got {fit.tau.max_tau}")
 
 
-def beside(fit: FitJob, tau: TauSpec | None = None) -> FitJob:
+def make_endless(fit: FitJob, tau: TauSpec | None = None) -> FitJob:
     """The job as it runs beside requests: without an end, without saved weights, and with decided taus unless `tau` has a rule."""
     rule = tau or msgspec.structs.replace(fit.tau, rule="decided")
     return msgspec.structs.replace(fit, rounds=ENDLESS, target_accuracy=None, folder="", tau=rule)
 
 
-def fixed_tau(fit: FitJob, tau: int) -> TauSpec:
+def make_fixed_tau(fit: FitJob, tau: int) -> TauSpec:
     """The rule with the same tau in every round."""
     return msgspec.structs.replace(fit.tau, rule="fixed", tau=tau)
 
 
-def decided_tau(fit: FitJob, first_tau: int) -> TauSpec:
+def make_decided_tau(fit: FitJob, first_tau: int) -> TauSpec:
     """The rule in which the controller decides the tau of each round after the first."""
     return msgspec.structs.replace(fit.tau, rule="decided", tau=first_tau)
 
 
-def adaptive_tau(fit: FitJob) -> TauSpec:
+def make_adaptive_tau(fit: FitJob) -> TauSpec:
     """The adaptive rule with the job's budget and phi.  Source: Wang et al., JSAC 2019, Algorithm 2."""
     return msgspec.structs.replace(fit.tau, rule="adaptive")

@@ -78,22 +78,22 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
         if scenario.profile:
             profile = load_profile(Path(scenario.profile))
         else:
-            profile = shipped_profile(scenario.model)
+            profile = load_shipped_profile(scenario.model)
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
     return pair(scenario, profile)
 
 
-def shipped_profiles() -> tuple[str, ...]:
+def list_shipped_profiles() -> tuple[str, ...]:
     """Sorted names of the models whose profiles are installed with drlctl."""
     return tuple(sorted(path.stem for path in PROFILE_DIR.glob("*.json")))
 
 
-def shipped_profile(model: str) -> Profile:
+def load_shipped_profile(model: str) -> Profile:
     """Load the profile that is installed with drlctl.  Raises InvalidProfile if there is none for this model."""
-    if model not in shipped_profiles():
+    if model not in list_shipped_profiles():
         raise InvalidProfile(
-            f"drlctl has no profile of model {model!r}, only of {', '.join(shipped_profiles())}; measure one with"
+            f"drlctl has no profile of model {model!r}, only of {', '.join(list_shipped_profiles())}; measure one with"
             f" `drlctl profile --model {model}` and pass its path"
         )
     return load_profile(PROFILE_DIR / f"{model}.json")

@@ -27,7 +27,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         super().__init__()
         self._env = env
         self._requests_per_device = scenario.workload.num_requests
-        self.possible_agents = list(scenario.topology.names("device"))
+        self.possible_agents = list(scenario.topology.list_names("device"))
 
     def observation_space(self, agent: str) -> spaces.Space[Any]:
         """The observation space, which all agents share."""
@@ -46,7 +46,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self.terminations = dict.fromkeys(self.agents, False)
         self.truncations = dict.fromkeys(self.agents, False)
         self.infos: dict[str, dict[str, Any]] = {agent: {} for agent in self.agents}
-        self._seen = dict.fromkeys(self.agents, _zeros_like(features))
+        self._seen = dict.fromkeys(self.agents, _make_zeros(features))
         self._select(features, info)
 
     def observe(self, agent: str) -> FeatureDict:
@@ -62,7 +62,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         features, _, terminated, truncated, info = self._env.step(action)
         self._clear_rewards()
         for outcome in info["outcomes"]:
-            self.rewards[self._agent_of(outcome.request_id)] -= self._env.cost_of(outcome)
+            self.rewards[self._find_agent(outcome.request_id)] -= self._env.compute_cost(outcome)
         self._accumulate_rewards()
         if terminated or truncated:
             self.terminations = dict.fromkeys(self.agents, terminated)
@@ -75,17 +75,17 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self._env.close()
 
     def _select(self, features: FeatureDict, info: dict[str, Any]) -> None:
-        agent = self.agent_selection = self._agent_of(info["observation"].request_id)
+        agent = self.agent_selection = self._find_agent(info["observation"].request_id)
         self._seen[agent] = features
         is_discrete = isinstance(self._env.action_space, spaces.Discrete)
         mask = {"action_mask": self._env.action_masks().astype(np.int8)} if is_discrete else {}
         self.infos[agent] = {"observation": info["observation"], **mask}
 
-    def _agent_of(self, request_id: int) -> str:
+    def _find_agent(self, request_id: int) -> str:
         return self.possible_agents[request_id // self._requests_per_device]
 
 
-def _zeros_like(features: Any) -> Any:
+def _make_zeros(features: Any) -> Any:
     if isinstance(features, dict):
         return {name: np.zeros_like(array) for name, array in features.items()}
     return np.zeros_like(features)

@@ -136,12 +136,12 @@ def price_terms(objective: Objective, quantities: object, terms: Mapping[str, Te
 
     Raises InvalidConfig if `quantities` lacks the quantity of a term with a weight.
     """
-    return {name: weight * _quantity(quantities, term) for name, term in terms.items() if (weight := getattr(objective, term.weight))}
+    return {name: weight * _get_quantity(quantities, term) for name, term in terms.items() if (weight := getattr(objective, term.weight))}
 
 
 def price(objective: Objective, quantities: Quantities[Any]) -> Any:
     """Price of requests: the sum of the terms, with the shape of the quantities.  Raises InvalidConfig like `price_terms`."""
-    return sum_of(price_terms(objective, quantities), quantities)
+    return sum_terms(price_terms(objective, quantities), quantities)
 
 
 def price_miss(objective: Objective, deadline_s: float) -> float:
@@ -149,14 +149,14 @@ def price_miss(objective: Objective, deadline_s: float) -> float:
     return objective.latency_per_s * deadline_s + objective.miss + objective.error or 1.0
 
 
-def sum_of(terms: Mapping[str, Any], quantities: Quantities[Any]) -> Any:
+def sum_terms(terms: Mapping[str, Any], quantities: Quantities[Any]) -> Any:
     """The sum of a price's terms, with the shape of the quantities also if there is no term."""
     if terms:
         return reduce(operator.add, terms.values())
     return 0.0 * quantities.latency_s
 
 
-def job_price(objective: Objective, progress: JobProgress) -> Any:
+def price_job(objective: Objective, progress: JobProgress) -> Any:
     """Price of the training job, negative if its loss fell."""
     return sum(price_terms(objective, progress, JOB_TERMS).values())
 
@@ -166,7 +166,7 @@ def is_linear(objective: Objective) -> bool:
     return all(isinstance(term.quantity, str) for term in TERMS.values() if getattr(objective, term.weight))
 
 
-def _quantity(quantities: object, term: Term) -> Any:
+def _get_quantity(quantities: object, term: Term) -> Any:
     try:
         if isinstance(term.quantity, str):
             return getattr(quantities, term.quantity)
@@ -213,20 +213,20 @@ class OutcomeQuantities:
         """Peak memory of the tiers that computed, encoded or decoded anything for the request; 0 without a decision."""
         if self._outcome.decision is None:
             return 0
-        return used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown)
+        return sum_used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown)
 
 
-def used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:
+def sum_used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:
     """The memory of the tiers that computed, encoded or decoded anything for the request, summed."""
     seconds = zip(breakdown.compute_s, breakdown.codec_s, strict=True)
     return sum(memory for memory, (compute_s, codec_s) in zip(memory_bytes, seconds, strict=True) if compute_s + codec_s > ROUNDING_S)
 
 
-def cost_terms(objective: Objective, outcome: Outcome) -> dict[str, float]:
+def compute_cost_terms(objective: Objective, outcome: Outcome) -> dict[str, float]:
     """Price of one outcome by term, with 0 for terms without a weight."""
     return dict.fromkeys(TERMS, 0.0) | price_terms(objective, OutcomeQuantities(outcome))
 
 
-def cost(objective: Objective, outcome: Outcome) -> float:
+def compute_cost(objective: Objective, outcome: Outcome) -> float:
     """Price of one outcome."""
     return float(price(objective, OutcomeQuantities(outcome)))

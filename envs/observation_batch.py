@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
-from drlctl.runtime.protocol.reports.trends import next_trends
+from drlctl.runtime.protocol.reports.trends import advance_trends
 
 JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
 """Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""
@@ -18,7 +18,7 @@ JOB_ROW = {name: index for index, name in enumerate(JOB_ROWS)}
 """Field name -> row."""
 
 
-def job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
+def make_job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
     """The fields of a JobView as a column [10, 1], in the order of JOB_ROWS."""
     return np.array([[float(getattr(view, name))] for name in JOB_ROWS])
 
@@ -167,8 +167,8 @@ class RawState:
     @classmethod
     def from_observation(cls, observation: Observation) -> RawState:
         """Convert one observation, with N = 1."""
-        job = job_column(observation.job) if observation.job is not None else None
-        matrix = np.array(_values(observation), dtype=np.float64).reshape(-1, 1)
+        job = make_job_column(observation.job) if observation.job is not None else None
+        matrix = np.array(_list_values(observation), dtype=np.float64).reshape(-1, 1)
         if observation.file_bytes:
             file_bytes = np.array([observation.file_bytes], dtype=np.float64)
         else:
@@ -178,9 +178,9 @@ class RawState:
             tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
         else:
             tensor_bytes = None
-        others = _contention(observation)
+        others = _list_contention(observation)
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
-        own = _machines(observation)
+        own = _list_machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
         return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices)
@@ -191,16 +191,16 @@ class RawState:
 
         Raises InvalidInput if some of them lack the training job that others have.
         """
-        jobs = [job_column(observation.job) for observation in observations if observation.job is not None]
+        jobs = [make_job_column(observation.job) for observation in observations if observation.job is not None]
         if len(jobs) not in (0, len(observations)):
             raise InvalidInput(f"all observations or none must have a training job, got {len(jobs)} of {len(observations)}")
-        matrix = np.array([_values(observation) for observation in observations], dtype=np.float64).T.copy()
+        matrix = np.array([_list_values(observation) for observation in observations], dtype=np.float64).T.copy()
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
         tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
-        contention = np.array(list(map(_contention, observations))).T
-        machines = list(map(_machines, observations))
+        contention = np.array(list(map(_list_contention, observations))).T
+        machines = list(map(_list_machines, observations))
         prices = np.array([observation.prices for observation in observations]).T
         return cls(
             matrix,
@@ -231,13 +231,13 @@ class RawState:
         return int(self.matrix.shape[1])
 
 
-def _values(observation: Observation) -> tuple[float, ...]:
+def _list_values(observation: Observation) -> tuple[float, ...]:
     """The observation's numbers in RAW_FIELDS order."""
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
     trends = observation.trends
     if not trends.num_requests:
-        trends = next_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
+        trends = advance_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
     return (
         device.backlog_s,
         observation.arrival_rate_per_s,
@@ -267,19 +267,19 @@ def _values(observation: Observation) -> tuple[float, ...]:
         uplink.overdue_s,
         observation.radio_idle_s,
         observation.neighbours_load,
-        *trend_rows(trends),
+        *list_trend_rows(trends),
     )
 
 
-def trend_rows(trends: Trends) -> tuple[float, ...]:
+def list_trend_rows(trends: Trends) -> tuple[float, ...]:
     """The fields of `Observation.trends` that are the last rows of RAW_FIELDS, in that order."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
 
 
-def _contention(observation: Observation) -> tuple[float, ...]:
+def _list_contention(observation: Observation) -> tuple[float, ...]:
     return *observation.contention, float(observation.num_other_devices), float(observation.trends.num_requests)
 
 
-def _machines(observation: Observation) -> tuple[float, float, float, float]:
+def _list_machines(observation: Observation) -> tuple[float, float, float, float]:
     device, edge, _ = observation.nodes
     return edge.time_factor, device.time_factor, edge.cores * edge.batch_gain, device.cores

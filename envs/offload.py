@@ -22,7 +22,7 @@ from drlctl.envs.objective import (
     Objective,
     OutcomeQuantities,
     OwnPrice,
-    job_price,
+    price_job,
     price_terms,
 )
 from drlctl.envs.observation_batch import RawState
@@ -37,7 +37,7 @@ Action = np.int64 | npt.NDArray[np.int64]
 """The index of a decision; int64 [2] with the index of a tau if a training job runs beside the requests."""
 
 
-def action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
+def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
     """The action space of one request: its decision, and the job's tau if a training job runs beside the requests.
 
     Stable-Baselines3 saves the space with an agent.  Its attribute `meaning` lets drlctl load that file (agents/wrappers/agent.py).
@@ -145,7 +145,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._encoder = Encoder(cost_model)
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
-        self.action_space: spaces.Space[Any] = action_space(cost_model, view)
+        self.action_space: spaces.Space[Any] = make_action_space(cost_model, view)
         self._step: SystemStep | None = None
         self._features: Features | None = None
         self._early: tuple[Outcome, ...] = ()
@@ -181,22 +181,28 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             step = self._system.execute(decision)
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
             self._step = None
-            info |= {"error": str(exc), "outcomes": (), "reward_terms": dict(self._terms), "is_success": self._success(), "waited_s": 0.0}
+            info |= {
+                "error": str(exc),
+                "outcomes": (),
+                "reward_terms": dict(self._terms),
+                "is_success": self._compute_success(),
+                "waited_s": 0.0,
+            }
             info["costs"] = dict.fromkeys(CONSTRAINED, 0.0)
-            return self._observation(), 0.0, False, True, info
+            return self._copy_observation(), 0.0, False, True, info
         outcomes = self._early + step.outcomes
         self._early = ()
         self._step = step
-        terms = self._reward_terms(outcomes)
+        terms = self._sum_reward_terms(outcomes)
         if self.cost_model.job is not None:
-            terms[TRAINING_TERM] = -job_price(self.objective, JobProgress(step.loss_drop))
-        info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._success(), "observation": step.observation}
+            terms[TRAINING_TERM] = -price_job(self.objective, JobProgress(step.loss_drop))
+        info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._compute_success(), "observation": step.observation}
         info["costs"] = {name: float(sum(getattr(OutcomeQuantities(one), name) for one in outcomes)) for name in CONSTRAINED}
         info["waited_s"] = step.waited_s
         self._last = (decision, outcomes)
         self._show()
         if step.observation is None:
-            observation = self._observation()
+            observation = self._copy_observation()
         else:
             observation = self._encode(step.observation)
         return observation, sum(terms.values()), step.observation is None, False, info
@@ -210,7 +216,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             return mask
         return np.concatenate((mask, self._features.tau_mask[0]))
 
-    def cost_of(self, outcome: Outcome) -> float:
+    def compute_cost(self, outcome: Outcome) -> float:
         """The cost of a request that has ended, as it counts in the rewards."""
         return float(sum(self._price(OutcomeQuantities(outcome)).values()))
 
@@ -236,9 +242,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         raw = RawState.from_observation(observation)
         self._features = self._encoder.encode(raw)
         self._seen = self._view(raw, self._features)
-        return self._observation()
+        return self._copy_observation()
 
-    def _observation(self) -> FeatureDict:
+    def _copy_observation(self) -> FeatureDict:
         """The last features, copied because callers store them."""
         if not isinstance(self._seen, dict):
             one: Any = self._seen[0].copy()  # the user's view makes an array
@@ -253,7 +259,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             return decision
         return msgspec.structs.replace(decision, tau=job.taus[int(indices[1])])
 
-    def _reward_terms(self, outcomes: tuple[Outcome, ...]) -> dict[str, float]:
+    def _sum_reward_terms(self, outcomes: tuple[Outcome, ...]) -> dict[str, float]:
         """Minus the sum of each cost term over the outcomes.  Also updates the counts for `is_success`."""
         terms = dict(self._terms)
         for outcome in outcomes:
@@ -263,7 +269,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
                 terms[name] = terms.get(name, 0.0) - value
         return terms
 
-    def _success(self) -> float:
+    def _compute_success(self) -> float:
         if self._num_ended:
             return self._num_answered / self._num_ended
         return 1.0

@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.cost.ranges import median_rate
+from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.scenario import Scenario, shipped_scenarios
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
@@ -41,9 +41,9 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
     cannot run with this model: a deadline that no decision can meet, or background requests with a variant that the model does not have.
     """
     if profile.table:
-        chosen = _for_table(scenario, profile)
+        chosen = _stretch_to_table(scenario, profile)
     else:
-        chosen = for_model(scenario, profile.model, profile.host_full_model_s)
+        chosen = stretch_to_model(scenario, profile.model, profile.host_full_model_s)
     background = chosen.background
     if (
         profile.table or profile.model != scenario.model
@@ -53,14 +53,14 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
         chosen = msgspec.structs.replace(chosen, background=msgspec.structs.replace(background, variant=min(on_edge or profile.variants)))
     if profile.models:  # a cascade is a decision with early exit
         chosen = msgspec.structs.replace(chosen, techniques=msgspec.structs.replace(chosen.techniques, early_exit=True))
-    if profile.scenario_digest != chosen.topology_digest():
-        chosen, profile = _on_common_machines(chosen, profile)
+    if profile.scenario_digest != chosen.hash_topology():
+        chosen, profile = _match_machines(chosen, profile)
     _check_measured(chosen, profile)
     _check_deadline(chosen, profile)
     return Pair(chosen, profile)
 
 
-def for_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
+def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
     """The scenario with requests to `model`, which takes `host_full_model_s` on this host without emulation.
 
     The emulated speeds hold for the scenario's own model.  If this host needs longer for the other model than the scenario's fastest
@@ -69,10 +69,10 @@ def for_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scena
     if model == scenario.model:
         return scenario
     fastest_s = min((tier.full_model_s for tier in map(scenario.topology.tier, TIERS) if tier.full_model_s is not None), default=math.inf)
-    return scenario.of_model(model).stretched(max(1, math.ceil(host_full_model_s / fastest_s)))
+    return scenario.replace_model(model).stretch(max(1, math.ceil(host_full_model_s / fastest_s)))
 
 
-def _for_table(scenario: Scenario, profile: Profile) -> Scenario:
+def _stretch_to_table(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with requests to a model that is only a table.
 
     A scenario for another model keeps its links, and its tiers get the speeds of the table.  Its times are stretched by the ratio of the
@@ -84,11 +84,11 @@ def _for_table(scenario: Scenario, profile: Profile) -> Scenario:
     device_s = scenario.topology.device.full_model_s
     tiers = {tier: msgspec.structs.replace(topology.tier(tier), full_model_s=None) for tier in TIERS}
     factor = 1.0 if device_s is None else profile.machines["device"].full_model_s / device_s
-    chosen = scenario.of_model(profile.model).stretched(max(1, math.ceil(factor)))
+    chosen = scenario.replace_model(profile.model).stretch(max(1, math.ceil(factor)))
     return msgspec.structs.replace(chosen, topology=msgspec.structs.replace(topology, **tiers))
 
 
-def stretch_notice(scenario: Scenario, chosen: Scenario) -> list[str]:
+def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
     """A line that reports by how much the times of `chosen` are stretched relative to `scenario`; empty if they are not."""
     factor = chosen.workload.deadline_s / scenario.workload.deadline_s
     if factor == 1:
@@ -103,13 +103,13 @@ def stretch_notice(scenario: Scenario, chosen: Scenario) -> list[str]:
 # ---------------------------------------------------------------- machines
 
 
-def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
+def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
     """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the profile's."""
     topology = scenario.topology
     if not profile.machines:
         raise InvalidProfile(
             f"the profile was measured for scenario {profile.scenario!r}, and does not contain the speeds of its machines because it is"
-            f" of an earlier version; {_again(scenario, profile)}"
+            f" of an earlier version; {_suggest_remedy(scenario, profile)}"
         )
     for link in ("uplink", "wan"):
         if profile.table and (getattr(topology, link).emulated or (link == "wan" and not _uses_cloud(profile))):
@@ -122,7 +122,7 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
         if not getattr(topology, link).emulated and link not in profile.real_links:
             raise InvalidProfile(
                 f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the profile was measured;"
-                f" {_again(scenario, profile)}"
+                f" {_suggest_remedy(scenario, profile)}"
             )
     tiers = dict[str, TierConfig]()
     factors = dict[str, float]()
@@ -130,7 +130,7 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
     for tier in TIERS:
         config = topology.tier(tier)
         machine = profile.machines[tier]
-        wanted_s = _given_full_model_s(config, tier, scenario, profile)
+        wanted_s = _find_full_model_s(config, tier, scenario, profile)
         if wanted_s is None:
             tiers[tier] = msgspec.structs.replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
         elif wanted_s != machine.full_model_s:
@@ -139,11 +139,11 @@ def _on_common_machines(scenario: Scenario, profile: Profile) -> Pair:
     if "device" in factors and scenario.job is not None and profile.job is not None:
         raise InvalidProfile(
             f"the profile's training job ran on a device with another speed than that of scenario {scenario.name!r};"
-            f" {_again(scenario, profile)}"
+            f" {_suggest_remedy(scenario, profile)}"
         )
     common = msgspec.structs.replace(topology, **tiers)
     if factors:
-        converted = msgspec.structs.replace(profile.slowed(factors), machines=machines)
+        converted = msgspec.structs.replace(profile.scale_times(factors), machines=machines)
     else:
         converted = profile
     return Pair(msgspec.structs.replace(scenario, topology=common), converted)
@@ -154,7 +154,7 @@ def _uses_cloud(profile: Profile) -> bool:
     return any(info.stage_s.get("cloud") or "cloud" in info.runs for info in profile.variants.values())
 
 
-def _given_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, profile: Profile) -> float | None:
+def _find_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, profile: Profile) -> float | None:
     """Seconds of the full fp32 model at the speed that the scenario gives the tier; None if it gives none."""
     if not config.emulated:
         return None
@@ -163,20 +163,20 @@ def _given_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, prof
     if config.full_model_s is None and profile.host_full_model_s == 0:
         raise InvalidProfile(
             f"topology.{tier}.slowdown of scenario {scenario.name!r} is relative to this host, on which the profile was not measured;"
-            f" set topology.{tier}.full_model_s, or {_again(scenario, profile)}"
+            f" set topology.{tier}.full_model_s, or {_suggest_remedy(scenario, profile)}"
         )
-    return config.full_model_s_for(profile.host_full_model_s)
+    return config.compute_full_model_s(profile.host_full_model_s)
 
 
 # ---------------------------------------------------------------- checks
 
 
-def _again(scenario: Scenario, profile: Profile) -> str:
+def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
     if profile.table:
         return f"{profile.table} does not have it, and `drlctl profile` can measure only a model with a network"
     if profile.of_running_nodes:
         return "measure again with `drlctl profile --site`"
-    file = scenario.name if scenario.name in shipped_scenarios() else f"{scenario.name}.toml"
+    file = scenario.name if scenario.name in list_shipped_scenarios() else f"{scenario.name}.toml"
     return f"measure a new one with `drlctl profile {file} --model {profile.model}`"
 
 
@@ -188,7 +188,7 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
         if missing:
             raise InvalidProfile(
                 f"scenario {scenario.name!r} allows the codec {missing[0]!r} (techniques), which was not profiled on {variant!r};"
-                f" {_again(scenario, profile)}, or remove the codec"
+                f" {_suggest_remedy(scenario, profile)}, or remove the codec"
             )
     background = scenario.background
     if background.variant not in profile.variants:
@@ -207,17 +207,17 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
 def _check_deadline(scenario: Scenario, profile: Profile) -> None:
     """Raise InvalidConfig if no decision meets the deadline with idle nodes and links at their median rates."""
     ends = [(exit, end) for exit, end in enumerate(profile.exit_ends)]
-    valid = allowed_decisions(profile, scenario)
+    valid = list_allowed_decisions(profile, scenario)
     whole = {(exit, cuts) for exit, end in ends for cuts in ((end, end), (0, end), (0, 0))}  # on one tier: few, and mostly enough
     deadline_s = scenario.workload.deadline_s
     try:
-        fastest_s = _fastest_s(
+        fastest_s = _predict_fastest_s(
             build_cost_model(profile, scenario, [each for each in valid if (each.exit, each.cuts) in whole] or valid), scenario
         )
     except InvalidDecision as exc:
-        raise InvalidProfile(f"scenario {scenario.name!r}: {exc}; {_again(scenario, profile)}") from exc
+        raise InvalidProfile(f"scenario {scenario.name!r}: {exc}; {_suggest_remedy(scenario, profile)}") from exc
     if fastest_s > deadline_s:
-        fastest_s = min(fastest_s, _fastest_s(build_cost_model(profile, scenario, valid), scenario))
+        fastest_s = min(fastest_s, _predict_fastest_s(build_cost_model(profile, scenario, valid), scenario))
     if fastest_s > deadline_s:
         raise InvalidConfig(
             f"no decision can meet the deadline of scenario {scenario.name!r}, {deadline_s:g} s: with {profile.model!r} the fastest one"
@@ -226,13 +226,13 @@ def _check_deadline(scenario: Scenario, profile: Profile) -> None:
         )
 
 
-def _fastest_s(cost_model: CostModel, scenario: Scenario) -> float:
+def _predict_fastest_s(cost_model: CostModel, scenario: Scenario) -> float:
     """Latency of the fastest decision in an idle system."""
     idle = RawState.empty(1)
     topology = scenario.topology
     idle.deadline_s = cost_model.deadline_s
-    idle.uplink_rate_bytes_per_s = median_rate(topology.uplink, cost_model.uplink, "uplink")
-    idle.wan_rate_bytes_per_s = median_rate(topology.wan, cost_model.wan, "wan")
+    idle.uplink_rate_bytes_per_s = compute_median_rate(topology.uplink, cost_model.uplink, "uplink")
+    idle.wan_rate_bytes_per_s = compute_median_rate(topology.wan, cost_model.wan, "wan")
     idle.uplink_delay_s = topology.uplink.delay_s if topology.uplink.emulated else cost_model.uplink.delay_s
     idle.wan_delay_s = topology.wan.delay_s if topology.wan.emulated else cost_model.wan.delay_s
     return float(Predictor(cost_model).predict(idle).latency_s.min())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import make_extra_error
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Renderer:
             from matplotlib.backends.backend_agg import FigureCanvasAgg
             from matplotlib.figure import Figure
         except ImportError as exc:
-            raise missing_extra("render", "report") from exc
+            raise make_extra_error("render", "report") from exc
         self._canvas: Any = None
         if mode == "human":
             from matplotlib import pyplot
@@ -55,7 +55,7 @@ class Renderer:
         axes = self.figure.add_axes((0.0, 0.0, 1.0, 1.0))
         axes.set(xlim=(0, 6.4), ylim=(0, 2.4))
         axes.axis("off")
-        stages = _stages(decision, end)
+        stages = _split_stages(decision, end)
         for index, tier in enumerate(TIERS):
             _draw_node(axes, 0.3 + 2.2 * index, tier, observation, index, stages[index])
         for index in range(2):
@@ -83,7 +83,7 @@ class Renderer:
             pyplot.close(self.figure)
 
 
-def _stages(decision: Decision | None, end: int) -> tuple[tuple[int, int], ...]:
+def _split_stages(decision: Decision | None, end: int) -> tuple[tuple[int, int], ...]:
     """The half-open range of stages that each tier computes."""
     if decision is None:
         return ((0, 0),) * 3

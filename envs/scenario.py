@@ -12,15 +12,15 @@ import msgspec
 
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
-from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, mean_rate_per_s
+from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, setting_tables
-from drlctl.runtime.errors import InvalidConfig, unknown_name
+from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, parse_setting
+from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
-from drlctl.runtime.training.access import allowed_names, check_files
+from drlctl.runtime.training.access import check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
@@ -199,7 +199,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def episode_goals(self) -> Goals:
         """The goals of an episode.  An episode that is shorter than the goals' period gets a proportional share of the budgets."""
         goals = self.goals
-        share = min(self.workload.num_requests / mean_rate_per_s(self.workload) / goals.period_s, 1.0)
+        share = min(self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s, 1.0)
         budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
         return msgspec.structs.replace(goals, period_s=share * goals.period_s, **budgets)
 
@@ -215,7 +215,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Number of requests in an episode, of all devices."""
         return self.topology.num_devices * self.workload.num_requests
 
-    def episodes_like(self, num_episodes: int) -> int:
+    def scale_episodes(self, num_episodes: int) -> int:
         """Scale a number of episodes for one device to this scenario.  A rule of thumb: divide by the root of the number of devices."""
         return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
 
@@ -229,12 +229,12 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """All models that the nodes serve, beginning with the workload's."""
         return (self.model, *self.other_models)
 
-    def of_model(self, model: str) -> Scenario:
+    def replace_model(self, model: str) -> Scenario:
         """The same scenario with requests to another model."""
         others = tuple(name for name in self.other_models if name != model)
         return msgspec.structs.replace(self, model=model, other_models=others)
 
-    def stretched(self, factor: float) -> Scenario:
+    def stretch(self, factor: float) -> Scenario:
         """The same scenario for a model that takes `factor` times as long on every tier whose speed is given.
 
         Periods and deadlines get longer by this factor; rates, and costs per second and per joule, get smaller.  Links stay as they are.
@@ -262,11 +262,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         objective = replace(weights, latency_per_s=weights.latency_per_s / factor, energy_per_joule=weights.energy_per_joule / factor)
         return replace(self, topology=replace(topology, **slower), objective=objective, **load)
 
-    def of_fit(self, job: FitJob) -> Scenario:
+    def replace_fit(self, job: FitJob) -> Scenario:
         """The same scenario with another training job."""
         return msgspec.structs.replace(self, fit=job)
 
-    def topology_digest(self) -> str:
+    def hash_topology(self) -> str:
         """SHA-256 of the settings that a measurement depends on: model, topology and codecs.
 
         Settings of caches, filters and further edges do not count, because profiles are measured without them.
@@ -299,7 +299,7 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
     """Load a shipped scenario by name, or a TOML file by path.  Paths in the file are relative to its folder.
 
     With `extends = "congested"`, a file needs only the keys that differ from this shipped scenario.  `settings` then change further keys,
-    as in `with_settings`.
+    as in `override_settings`.
 
     A file may come from somebody else.  So it can use only files in its own folder, and those that `allow` or
     the environment variable DRLCTL_ALLOW names.
@@ -307,18 +307,18 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
     Raises InvalidConfig with the wrong key and the allowed values, NotAllowed for other files.
     """
     text = str(name_or_path)
-    if text in shipped_scenarios():
-        return with_settings(decode_config(_load_tables(SCENARIO_DIR / f"{text}.toml"), Scenario, f"scenario {text}"), settings)
+    if text in list_shipped_scenarios():
+        return override_settings(decode_config(_load_tables(SCENARIO_DIR / f"{text}.toml"), Scenario, f"scenario {text}"), settings)
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
-        raise InvalidConfig(f"{unknown_name('scenario', text, shipped_scenarios())}; or give the path of a .toml file")
-    allowed = allowed_names(allow)
+        raise InvalidConfig(f"{describe_unknown_name('scenario', text, list_shipped_scenarios())}; or give the path of a .toml file")
+    allowed = list_allowed_names(allow)
     scenario = read_scenario(path)
     check_files(scenario, allowed, path)
-    return with_settings(scenario, settings)
+    return override_settings(scenario, settings)
 
 
-def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
+def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
     """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.  The last change of a key counts.
 
     Settings come from the user, so they may name any file.  Paths are relative to the current folder.
@@ -331,7 +331,7 @@ def with_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenari
         if tables["topology"][key]:  # their number follows from them
             del tables["topology"][f"num_{key}"]
     for setting in settings:
-        tables = changed(tables, setting_tables(setting))
+        tables = merge_tables(tables, parse_setting(setting))
     return locate_files(decode_config(tables, Scenario, f"scenario {scenario.name} with the given options"), Path.cwd())
 
 
@@ -343,7 +343,7 @@ def read_scenario(path: Path) -> Scenario:
 def move_old_keys(tables: dict[str, Any]) -> dict[str, Any]:
     """Move `workload.max_changed_answers` of a site's earlier releases to `goals.changed_answers`.  If both exist, the new key counts."""
     if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
-        return changed({"goals": {"changed_answers": workload.pop("max_changed_answers")}}, tables)
+        return merge_tables({"goals": {"changed_answers": workload.pop("max_changed_answers")}}, tables)
     return tables
 
 
@@ -370,23 +370,23 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
     base = tables.pop("extends", None)
     if base is None:
         return tables
-    if base not in shipped_scenarios():
-        raise InvalidConfig(f"{origin}: extends: {unknown_name('scenario', str(base), shipped_scenarios())}")
-    return changed(_load_tables(SCENARIO_DIR / f"{base}.toml"), move_old_keys(tables))
+    if base not in list_shipped_scenarios():
+        raise InvalidConfig(f"{origin}: extends: {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}")
+    return merge_tables(_load_tables(SCENARIO_DIR / f"{base}.toml"), move_old_keys(tables))
 
 
-def changed(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+def merge_tables(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
     """The base with all values of `changes`.  Tables are merged, unless they are of another `kind`."""
     merged = dict(base)
     for key, value in changes.items():
         before = base.get(key)
         if isinstance(before, dict) and isinstance(value, dict) and value.get("kind") in {None, before.get("kind")}:
-            merged[key] = changed(before, value)
+            merged[key] = merge_tables(before, value)
         else:
             merged[key] = value
     return merged
 
 
-def shipped_scenarios() -> tuple[str, ...]:
+def list_shipped_scenarios() -> tuple[str, ...]:
     """Sorted names of the scenarios that are installed with drlctl."""
     return tuple(sorted(path.stem for path in SCENARIO_DIR.glob("*.toml")))

@@ -14,9 +14,9 @@ from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import CONSTRAINED, OwnPrice
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.offload import FeatureDict, action_space
+from drlctl.envs.offload import FeatureDict, make_action_space
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import POOL_SIZE
 from drlctl.runtime.errors import InvalidInput
@@ -68,7 +68,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         varied_share: float = 0.0,
     ) -> None:
         """`view` selects the form of the observations (envs/features/view.py).  The other arguments and the errors are `VectorSim`'s."""
-        self.sim = simulator_class(scenario)(
+        self.sim = choose_simulator(scenario)(
             scenario,
             profile,
             num_envs,
@@ -85,7 +85,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.encoder = Encoder(self.cost_model)
         self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
-        self.single_action_space = action_space(self.cost_model, view)
+        self.single_action_space = make_action_space(self.cost_model, view)
         self.observation_space = batch_space(self.single_observation_space, num_envs)
         self.action_space = batch_space(self.single_action_space, num_envs)
         self._observation: FeatureDict = {}

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from drlctl.envs.arrivals import replayed_arrivals
+from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
 from drlctl.runtime.artifacts.losses import EXITS, name_codec
 from drlctl.runtime.config import FilePath, check_ranges
@@ -84,7 +84,7 @@ class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         require(len(self.tenant) <= MAX_NAME_CHARS, f"background tenant must have at most {MAX_NAME_CHARS} characters")
 
 
-def mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
+def compute_mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
     """Requests per second over calm periods and bursts."""
     return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
 
@@ -105,7 +105,7 @@ _BACKGROUND_SALT = 12
 _DEVICE_SALT = 14
 
 
-def device_seed(seed: int, device: int) -> int:
+def derive_device_seed(seed: int, device: int) -> int:
     """Derive a device's seed from the episode's seed.  The first device uses the episode's seed itself."""
     if device:
         return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31))
@@ -114,12 +114,12 @@ def device_seed(seed: int, device: int) -> int:
 
 def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: int = 0) -> DrawnRequests:
     """Draw the arrivals and inputs of a device in the episode of this seed."""
-    own_seed = device_seed(seed, device)
+    own_seed = derive_device_seed(seed, device)
     rng = np.random.default_rng([own_seed & 0xFFFFFFFF, _REQUEST_SALT])
     if config.arrivals:
-        arrival_s = replayed_arrivals(config.arrivals, seed, mean_rate_per_s(config), config.num_requests, device)
+        arrival_s = replay_arrival_times(config.arrivals, seed, compute_mean_rate_per_s(config), config.num_requests, device)
     else:
-        arrival_s = modulated_arrivals(
+        arrival_s = draw_modulated_arrivals(
             rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
         )
     return DrawnRequests(
@@ -146,12 +146,12 @@ def draw_background(config: BackgroundConfig, seed: int, until_s: float) -> np.n
         return np.empty(0)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _BACKGROUND_SALT])
     tiny = 1e-9
-    return modulated_arrivals(
+    return draw_modulated_arrivals(
         rng, max(config.rate_per_s, tiny), max(config.burst_rate_per_s, tiny), config.calm_s, config.burst_s, until_s=until_s
     )
 
 
-def modulated_arrivals(
+def draw_modulated_arrivals(
     rng: np.random.Generator,
     calm_rate_per_s: float,
     burst_rate_per_s: float,
@@ -183,13 +183,13 @@ def modulated_arrivals(
     return arrival_s[arrival_s < until_s]
 
 
-def background_decision(config: BackgroundConfig, model: str, exit_ends: tuple[int, ...]) -> Decision:
+def make_background_decision(config: BackgroundConfig, model: str, exit_ends: tuple[int, ...]) -> Decision:
     """The decision of background requests, which run completely on the edge."""
     exit = config.exit % len(exit_ends)
     return Decision(model=model, variant=config.variant, cuts=(0, exit_ends[exit]), exit=exit)
 
 
-def background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
+def make_background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
     """The message of a background request.  Its picture stands for another user's input, so the cache must not answer it."""
     request_id = BACKGROUND_ID | number
     return Work(request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True)

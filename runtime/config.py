@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig, similar_name
+from drlctl.runtime.errors import InvalidConfig, find_similar_name
 
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
@@ -33,14 +33,14 @@ NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
     """Convert plain data to a typed configuration. Raises InvalidConfig with the key and the allowed keys."""
     try:
-        return msgspec.convert(_without_retired(data), kind)
+        return msgspec.convert(_drop_retired(data), kind)
     except msgspec.ValidationError as exc:
-        raise InvalidConfig(f"{origin}: {exc}{_value_given(str(exc), data)}{_allowed(str(exc), kind)}") from exc
+        raise InvalidConfig(f"{origin}: {exc}{_describe_value(str(exc), data)}{_describe_allowed(str(exc), kind)}") from exc
 
 
-def _without_retired(data: dict[str, Any]) -> dict[str, Any]:
+def _drop_retired(data: dict[str, Any]) -> dict[str, Any]:
     kept = {key: value for key, value in data.items() if not _is_retired(key, value)}
-    return {key: _without_retired(value) if isinstance(value, dict) else value for key, value in kept.items()}
+    return {key: _drop_retired(value) if isinstance(value, dict) else value for key, value in kept.items()}
 
 
 def _is_retired(key: str, value: object) -> bool:
@@ -57,43 +57,43 @@ def check_ranges(config: msgspec.Struct) -> None:
 
     msgspec checks ranges only when it decodes.  Call this in `__post_init__`, so that the constructor checks them too.
     """
-    for name, limits in _ranged_fields(type(config)):
+    for name, limits in _list_ranged_fields(type(config)):
         value = getattr(config, name)
-        if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in bounds(limits)):
-            raise InvalidConfig(f"{name} must be {range_text(limits)}, got {value}")
+        if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
+            raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 
 COMPARISONS: dict[str, Callable[[float, float], bool]] = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
 
 
-def bounds(limits: msgspec.Meta) -> list[tuple[str, float]]:
+def list_bounds(limits: msgspec.Meta) -> list[tuple[str, float]]:
     """(sign, bound) for each end of a range.  The largest float stands for any finite number."""
     ends = zip(COMPARISONS, (limits.ge, limits.gt, limits.le, limits.lt), strict=True)
     return [(sign, bound) for sign, bound in ends if bound is not None]
 
 
-def range_text(limits: msgspec.Meta) -> str:
+def format_range(limits: msgspec.Meta) -> str:
     """A range in words: `>= 1 and <= 64`."""
-    return " and ".join(f"{sign} {bound:g}" for sign, bound in bounds(limits) if abs(bound) < sys.float_info.max)
+    return " and ".join(f"{sign} {bound:g}" for sign, bound in list_bounds(limits) if abs(bound) < sys.float_info.max)
 
 
 def load_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file. Raises InvalidConfig if it cannot be read or parsed, or contains an infinite number or NaN."""
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"), parse_float=_finite)
+        return tomllib.loads(path.read_text(encoding="utf-8"), parse_float=_parse_finite)
     except OSError as exc:
         raise InvalidConfig(f"cannot read {path}: {exc.strerror}") from exc
-    except ValueError as exc:  # from tomllib, decoding and _finite
+    except ValueError as exc:  # from tomllib, decoding and _parse_finite
         raise InvalidConfig(f"{path} is not valid TOML: {exc}") from exc
 
 
-def setting_tables(setting: str) -> dict[str, Any]:
+def parse_setting(setting: str) -> dict[str, Any]:
     """`a.b=1` as the tables `{"a": {"b": 1}}`. The value is TOML, or else text without quotes. Raises InvalidConfig."""
     key, equals, text = setting.partition("=")
     if not equals:
         raise InvalidConfig(f"a setting has the form KEY=VALUE, like workload.rate_per_s=20, got {setting!r}")
     try:
-        value = tomllib.loads(f"value = {text}", parse_float=_finite)["value"]
+        value = tomllib.loads(f"value = {text}", parse_float=_parse_finite)["value"]
     except ValueError:
         value = text
     first, *inner = key.strip().split(".")
@@ -133,14 +133,14 @@ def locate_files(config: S, folder: Path) -> S:
     return config
 
 
-def named_files(config: msgspec.Struct) -> Iterator[str]:
+def list_named_files(config: msgspec.Struct) -> Iterator[str]:
     """The values of all FilePath and NameOrPath fields that are not the default."""
     for field in msgspec.structs.fields(config):
         value = getattr(config, field.name)
         if isinstance(value, msgspec.Struct):
-            yield from named_files(value)
+            yield from list_named_files(value)
         elif _are_structs(value):
-            yield from (path for each in value.values() for path in named_files(each))
+            yield from (path for each in value.values() for path in list_named_files(each))
         elif field.type in (FilePath, NameOrPath) and value != field.default:
             yield value
 
@@ -157,7 +157,7 @@ def locate_named(name_or_path: str, folder: Path) -> str:
     return name_or_path
 
 
-def _finite(text: str) -> float:
+def _parse_finite(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
         raise ValueError(f"expected a finite number, got {text}; leave the key out for no limit")
@@ -165,16 +165,16 @@ def _finite(text: str) -> float:
 
 
 @lru_cache
-def _ranged_fields(kind: type[msgspec.Struct]) -> list[tuple[str, msgspec.Meta]]:
+def _list_ranged_fields(kind: type[msgspec.Struct]) -> list[tuple[str, msgspec.Meta]]:
     """(name, range) of the fields that hold one number, or None."""
     found = []
     for field in msgspec.structs.fields(kind):
         for member in get_args(field.type) if get_origin(field.type) in (Union, UnionType) else (field.type,):
-            found += [(field.name, limits) for limits in getattr(member, "__metadata__", ()) if bounds(limits)]
+            found += [(field.name, limits) for limits in getattr(member, "__metadata__", ()) if list_bounds(limits)]
     return found
 
 
-def _value_given(message: str, data: Any) -> str:
+def _describe_value(message: str, data: Any) -> str:
     """`, got VALUE` for an error of msgspec that names the place but not the value."""
     place = re.fullmatch(r"Expected [^,]* - at `\$((\.\w+|\[\d+\])+)`", message)
     if place is None:
@@ -184,7 +184,7 @@ def _value_given(message: str, data: Any) -> str:
     return f", got {data!r}"
 
 
-def _allowed(message: str, kind: Any) -> str:
+def _describe_allowed(message: str, kind: Any) -> str:
     """For an error about an unknown or missing key or an invalid value, a hint that lists the allowed keys or values; else empty."""
     if not any(words in message for words in ("unknown field", "missing required field", "Invalid enum value", "Invalid value")):
         return ""
@@ -192,34 +192,36 @@ def _allowed(message: str, kind: Any) -> str:
     parent = None
     for name in [part for part in place.split(".") if part]:
         parent = kind
-        kind = _field_type(kind, name.split("[")[0])
+        kind = _find_field_type(kind, name.split("[")[0])
     if "Invalid value" in message:  # of the field that chooses among several structs
-        names = _tags(parent, place.rpartition(".")[2])
+        names = _list_tags(parent, place.rpartition(".")[2])
     else:
-        names = _literals(kind) if "enum value" in message else _struct_fields(kind)
+        names = _list_literals(kind) if "enum value" in message else _list_struct_fields(kind)
     if not names:
         return ""
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
     if wrong is not None and "missing" not in message:
-        similar = similar_name(wrong[1] or wrong[2] or "", names)
+        similar = find_similar_name(wrong[1] or wrong[2] or "", names)
     else:
         similar = ""
     return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"
 
 
-def _literals(kind: Any) -> list[str]:
+def _list_literals(kind: Any) -> list[str]:
     """The values of a Literal, or of an optional one."""
-    return [str(value) for member in (*_members(kind), kind) for value in get_args(member) if get_origin(member) is Literal]
+    return [str(value) for member in (*_list_members(kind), kind) for value in get_args(member) if get_origin(member) is Literal]
 
 
-def _tags(kind: Any, field: str) -> list[str]:
+def _list_tags(kind: Any, field: str) -> list[str]:
     """The values by which `field` chooses one of a union's structs."""
-    configs = [member.__struct_config__ for member in _members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)]
+    configs = [
+        member.__struct_config__ for member in _list_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)
+    ]
     return [str(config.tag) for config in configs if config.tag_field == field]
 
 
-def _field_type(kind: Any, name: str) -> Any:
-    for candidate in _members(kind):
+def _find_field_type(kind: Any, name: str) -> Any:
+    for candidate in _list_members(kind):
         if isinstance(candidate, type) and issubclass(candidate, msgspec.Struct):
             for field in msgspec.structs.fields(candidate):
                 if field.encode_name == name:
@@ -227,15 +229,15 @@ def _field_type(kind: Any, name: str) -> Any:
     return None
 
 
-def _struct_fields(kind: Any) -> list[str]:
+def _list_struct_fields(kind: Any) -> list[str]:
     names: dict[str, None] = {}
-    for candidate in _members(kind):
+    for candidate in _list_members(kind):
         if isinstance(candidate, type) and issubclass(candidate, msgspec.Struct):
             names.update(dict.fromkeys(field.encode_name for field in msgspec.structs.fields(candidate)))
     return list(names)
 
 
-def _members(kind: Any) -> tuple[Any, ...]:
+def _list_members(kind: Any) -> tuple[Any, ...]:
     """The alternatives of a union, the items of an array, or the type itself."""
     if get_origin(kind) is Annotated:
         kind = get_args(kind)[0]

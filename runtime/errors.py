@@ -126,18 +126,18 @@ class OtherVersion(MalformedMessage):
         """`is_older`: whether the peer runs the older version."""
         self.detail = detail
         self.is_older = is_older
-        super().__init__(self.between("the peer", "this host"))
+        super().__init__(self.format_message("the peer", "this host"))
 
-    def between(self, peer: str, own: str) -> str:
+    def format_message(self, peer: str, own: str) -> str:
         """The error message, with the names of the peer and of this side."""
         if self.is_older:
             return f"upgrade drlctl on {peer}: it runs an older version than {own} ({self.detail})"
         return f"upgrade drlctl on {own}: {peer} runs a newer version than {own} ({self.detail})"
 
-    def of(self, peer: str) -> OtherVersion:
+    def name_peer(self, peer: str) -> OtherVersion:
         """A copy of this error whose message names the peer."""
         named = OtherVersion(self.detail, is_older=self.is_older)
-        named.args = (self.between(peer, "this host"),)
+        named.args = (self.format_message(peer, "this host"),)
         return named
 
 
@@ -171,17 +171,17 @@ class NotStored(SystemFailure):
     """A file does not fit on this host's disk, or into the space allowed for such files."""
 
 
-def unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
+def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
     """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There is fp16, int8`."""
     names = list(known)
-    similar = similar_name(name, names)
+    similar = find_similar_name(name, names)
     listed = ", ".join(names) or "none"
     if similar:
         return f"unknown {kind} {name!r}; did you mean {similar!r}? There is {listed}"
     return f"unknown {kind} {name!r}; there is {listed}"
 
 
-def similar_name(name: str, known: Iterable[str], at_least: float = 0.6) -> str:
+def find_similar_name(name: str, known: Iterable[str], at_least: float = 0.6) -> str:
     """The known name that is most like `name`; empty if none reaches the similarity `at_least`, on a scale from 0 to 1."""
     from difflib import get_close_matches  # errors are rare
 

@@ -30,10 +30,10 @@ def needs_extra(extra: str, purpose: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as exc:
-        raise missing_extra(purpose, extra) from exc
+        raise make_extra_error(purpose, extra) from exc
 
 
-def installed(extra: str) -> bool:
+def is_installed(extra: str) -> bool:
     """Whether all packages of an extra are installed."""
     try:
         return all(find_spec(name) is not None for name in EXTRAS[extra])
@@ -43,17 +43,17 @@ def installed(extra: str) -> bool:
 
 def require(*extras: str) -> None:
     """Raise MissingExtra, with the command that installs them, unless these extras are installed."""
-    missing = [extra for extra in extras if not installed(extra)]
+    missing = [extra for extra in extras if not is_installed(extra)]
     if missing:
-        raise missing_extra("this", *missing)
+        raise make_extra_error("this", *missing)
 
 
-def missing_extra(what: str, *extras: str) -> MissingExtra:
+def make_extra_error(what: str, *extras: str) -> MissingExtra:
     """Make the error that says that `what`, such as "building a model", needs these extras."""
-    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: {install_command(*extras)}")
+    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: {format_install_command(*extras)}")
 
 
-def install_command(*extras: str) -> str:
+def format_install_command(*extras: str) -> str:
     """The shell command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
 
     The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its source may be gone.
@@ -63,11 +63,11 @@ def install_command(*extras: str) -> str:
         installer = f"{python} -m pip install"
     else:
         installer = f"uv pip install --python {python}"
-    return " ".join([installer, *(f'"{each}"' for extra in extras for each in requirements(extra).values())])
+    return " ".join([installer, *(f'"{each}"' for extra in extras for each in list_requirements(extra).values())])
 
 
-def requirements(extra: str) -> dict[str, str]:
-    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `install_command`."""
+def list_requirements(extra: str) -> dict[str, str]:
+    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `format_install_command`."""
     from importlib.metadata import requires  # nodes do not need it to start
 
     parts = [line.partition(";") for line in requires("drlctl") or ()]

@@ -43,7 +43,7 @@ def write_atomically(path: Path, data: bytes) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            with _if_supported():
+            with _ignore_unsupported():
                 os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
@@ -62,7 +62,7 @@ def open_regular(path: Path, mode: Literal["rb", "ab"]) -> BinaryIO:
     return file
 
 
-def below(folder: Path, name: str) -> Path | None:
+def resolve_below(folder: Path, name: str) -> Path | None:
     """The path of a file or folder that `name` means inside `folder`, which need not exist.
 
     None for a name that leads out of the folder: an absolute one, one with `..`, or one through a symbolic link.
@@ -78,7 +78,7 @@ def below(folder: Path, name: str) -> Path | None:
     return path if root in path.parents else None
 
 
-def visible(folder: Path, pattern: str = "*") -> list[Path]:
+def list_visible(folder: Path, pattern: str = "*") -> list[Path]:
     """The sorted paths in a folder of data that match a pattern, such as "**/*".  Empty if the folder does not exist.
 
     Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so is `__MACOSX` from the archives of macOS.
@@ -108,7 +108,7 @@ def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:
 
 
 @contextlib.contextmanager
-def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
+def hold_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
     """Hold the lock file `path`, which is created if needed. The system releases the lock when this process ends.
 
     Raises BlockingIOError if another process has the lock and `wait` is false; OSError if the file cannot be opened.
@@ -116,7 +116,7 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
     import filelock  # few commands need it, and it imports asyncio
 
     with contextlib.ExitStack() as stack:
-        with _if_supported():
+        with _ignore_unsupported():
             try:
                 stack.enter_context(filelock.FileLock(path, mode=0o600, blocking=wait))
             except filelock.Timeout:
@@ -127,7 +127,7 @@ def locked(path: Path, *, wait: bool = True) -> Iterator[None]:
         yield
 
 
-def file_state(path: Path) -> object:
+def read_file_state(path: Path) -> object:
     """A value that changes when the file is written, replaced or removed."""
     try:
         status = path.stat()
@@ -160,7 +160,7 @@ def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] 
         raise error(f"{path} is not {what}: {exc}{advice}") from exc
 
 
-def spare_of(path: Path) -> Path:
+def get_spare_path(path: Path) -> Path:
     """The path of a file's spare copy. Files that a machine needs for its start have one."""
     return path.with_suffix(".spare")
 
@@ -176,12 +176,12 @@ def write_if_changed(path: Path, data: bytes) -> None:
 def write_with_spare(path: Path, data: bytes) -> None:
     """Write a file and its second copy. Raises OSError."""
     write_if_changed(path, data)
-    write_if_changed(spare_of(path), data)
+    write_if_changed(get_spare_path(path), data)
 
 
 def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str) -> T | None:
     """Like `read_json`, but from the second copy if the first is damaged. None if both are missing."""
-    copies = [each for each in (path, spare_of(path)) if os.path.exists(each)]
+    copies = [each for each in (path, get_spare_path(path)) if os.path.exists(each)]
     for each in copies:
         with contextlib.suppress(error):
             return read_json(each, kind, what, error=error)
@@ -190,17 +190,17 @@ def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlErro
     return None
 
 
-def cache_dir() -> Path:
+def get_cache_dir() -> Path:
     """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl."""
-    return Path(os.environ.get("DRLCTL_CACHE") or user_dir("XDG_CACHE_HOME", "~/.cache") or private_temporary_dir() / "cache")
+    return Path(os.environ.get("DRLCTL_CACHE") or get_user_dir("XDG_CACHE_HOME", "~/.cache") or make_private_temporary_dir() / "cache")
 
 
-def machine_dir() -> Path:
+def get_machine_dir() -> Path:
     """The folder of a machine or person that has joined a site: $DRLCTL_MACHINE, else `machine` beside the folder of the user's models."""
-    return Path(os.environ.get("DRLCTL_MACHINE") or models_dir().with_name("machine"))
+    return Path(os.environ.get("DRLCTL_MACHINE") or get_models_dir().with_name("machine"))
 
 
-def models_dir(cache: Path | None = None) -> Path:
+def get_models_dir(cache: Path | None = None) -> Path:
     """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else ~/.local/share/drlctl/models.
 
     It is `models` in the cache if `cache` is given, if only $DRLCTL_CACHE is set, and for users without a home folder.
@@ -212,16 +212,16 @@ def models_dir(cache: Path | None = None) -> Path:
     if os.environ.get("DRLCTL_CACHE"):
         own = None
     else:
-        own = user_dir("XDG_DATA_HOME", "~/.local/share")
-    return (own or cache_dir()) / "models"
+        own = get_user_dir("XDG_DATA_HOME", "~/.local/share")
+    return (own or get_cache_dir()) / "models"
 
 
-def log_dir() -> Path:
+def get_log_dir() -> Path:
     """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs."""
-    return (user_dir("XDG_STATE_HOME", "~/.local/state") or private_temporary_dir()) / "logs"
+    return (get_user_dir("XDG_STATE_HOME", "~/.local/state") or make_private_temporary_dir()) / "logs"
 
 
-def user_dir(variable: str, default: str) -> Path | None:
+def get_user_dir(variable: str, default: str) -> Path | None:
     """The folder `drlctl` in the folder that an XDG variable names, else in `default`. The rule is the same on every system.
 
     None for users without a home folder, such as the user ids that clusters assign to containers.
@@ -230,19 +230,19 @@ def user_dir(variable: str, default: str) -> Path | None:
     return next((Path(base) / "drlctl" for base in bases if os.path.isabs(base)), None)
 
 
-def user_id() -> int | None:
+def get_user_id() -> int | None:
     """The number of this process's user; None on Windows, where files have no such owner and no permission bits."""
     if hasattr(os, "getuid"):
         return os.getuid()
     return None
 
 
-def private_temporary_dir() -> Path:
+def make_private_temporary_dir() -> Path:
     """A folder for temporary files that only this user can write to, the same for all of the user's processes.
 
     Raises InvalidConfig if it belongs to another user; OSError if there is no folder for temporary files.
     """
-    user = user_id()
+    user = get_user_id()
     path = Path(tempfile.gettempdir()) / ("drlctl" if user is None else f"drlctl-{user}")  # TEMP is private on Windows
     path.mkdir(mode=0o700, exist_ok=True)
     if path.is_symlink() or user not in (None, path.stat().st_uid):
@@ -254,7 +254,7 @@ def private_temporary_dir() -> Path:
 
 
 @contextlib.contextmanager
-def _if_supported() -> Iterator[None]:
+def _ignore_unsupported() -> Iterator[None]:
     """Ignore errors about operations that the file system does not support."""
     try:
         yield
@@ -267,7 +267,7 @@ def _if_supported() -> Iterator[None]:
 
 def _sync(directory: Path) -> None:
     """Flush a folder to the disk, so that its new names survive a power failure."""
-    with _if_supported():
+    with _ignore_unsupported():
         descriptor = os.open(directory, os.O_RDONLY)
         try:
             os.fsync(descriptor)

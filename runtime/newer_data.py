@@ -16,7 +16,7 @@ def has_unknown_name(error: Exception) -> bool:
     return str(error).startswith(("Invalid value ", "Invalid enum value ", "Object contains unknown field "))
 
 
-def unknown_fields(value: object, written: object, skipped: Collection[str] = ()) -> list[str]:
+def find_unknown_fields(value: object, written: object, skipped: Collection[str] = ()) -> list[str]:
     """The paths of the fields that a newer drlctl has filled in, and that decoding has dropped.
 
     `value` was decoded from the JSON whose plain form is `written`. An empty field, such as null or 0, means what its absence did, and does
@@ -33,9 +33,9 @@ def unknown_fields(value: object, written: object, skipped: Collection[str] = ()
     else:
         return []
     unknown = [name for name, decoded, part in parts if decoded is _UNKNOWN and part]
-    return unknown + [f"{name}.{path}" for name, decoded, part in parts for path in unknown_fields(decoded, part, skipped)]
+    return unknown + [f"{name}.{path}" for name, decoded, part in parts for path in find_unknown_fields(decoded, part, skipped)]
 
 
-def newer_file_text(origin: object, sign: str) -> str:
+def describe_newer_file(origin: object, sign: str) -> str:
     """The error message about a file that only a newer drlctl can use. `sign`: the evidence that a newer version made it."""
     return f"{UPGRADE} on this host: {origin} was made by a newer version ({sign[:200]})"

@@ -20,8 +20,8 @@ import numpy as np
 from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
-from drlctl.runtime.files import cache_dir, visible
-from drlctl.runtime.plain_jpeg import decode_plain, plain_size
+from drlctl.runtime.files import get_cache_dir, list_visible
+from drlctl.runtime.plain_jpeg import decode_plain, read_plain_size
 
 Mode = Literal["L", "RGB"]
 """Pillow's names for greyscale and colour."""
@@ -74,7 +74,7 @@ def check_size(what: object, num_bytes: int) -> None:
 
 def find_pictures(folder: Path, pattern: str = "*") -> list[Path]:
     """Sorted picture files in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
-    return [file for file in visible(folder, pattern) if file.suffix.lower() in SUFFIXES and file.is_file()]
+    return [file for file in list_visible(folder, pattern) if file.suffix.lower() in SUFFIXES and file.is_file()]
 
 
 def find_all_pictures(folder: Path) -> list[Path]:
@@ -136,7 +136,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
         if not {len(self.mean), len(self.std)} <= {1, channels}:
             raise InvalidConfig(f"the network's pictures have {channels} channels, got the mean {self.mean} and the std {self.std}")
 
-    def affine(self) -> tuple[np.ndarray, np.ndarray]:
+    def compute_affine(self) -> tuple[np.ndarray, np.ndarray]:
         """Gain and offset that turn levels into the network's values, each float32 [1, C or 1, 1, 1]."""
         mean, std = (np.reshape(numbers, (1, -1, 1, 1)) for numbers in (self.mean, self.std))
         return (self.scale / std).astype(np.float32), (-mean / std).astype(np.float32)
@@ -177,7 +177,7 @@ class Frame(NamedTuple):
         width, height = (max(1, round(side * min(scales))) for side in (width, height))
         return Placement(width, height, (self.width - width) // 2, (self.height - height) // 2)
 
-    def seen_share(self, width: int, height: int) -> float:
+    def compute_seen_share(self, width: int, height: int) -> float:
         """Share of a picture of this size that is inside the frame."""
         placed = self.place(width, height)
         return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
@@ -218,7 +218,7 @@ class Frame(NamedTuple):
         padded.paste(image, (placed.left, placed.top))
         return padded
 
-    def needed_share(self, width: int, height: int) -> float:
+    def compute_needed_share(self, width: int, height: int) -> float:
         """Share of the resolution of a picture of this size that the frame needs.  It is 1 except with `draft`."""
         if self.spec.interpolation != "draft":
             return 1.0
@@ -226,7 +226,7 @@ class Frame(NamedTuple):
 
     def reduce(self, image: Image.Image) -> None:
         """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more."""
-        if (needed := self.needed_share(*image.size)) < 1:
+        if (needed := self.compute_needed_share(*image.size)) < 1:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
 
@@ -278,9 +278,9 @@ class PictureHeader(NamedTuple):
 
 def read_header(source: Path | Buffer) -> PictureHeader:
     """The header of a picture file, or of its content.  Raises InvalidPicture."""
-    if (size := _plain_size(source, MAX_PIXELS)) is not None:
+    if (size := _find_plain_size(source, MAX_PIXELS)) is not None:
         return PictureHeader(*size, is_animated=False)
-    with _opened(source) as image:
+    with _open_picture(source) as image:
         width, height = reversed(image.size) if _is_on_its_side(image) else image.size
         return PictureHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
 
@@ -289,7 +289,7 @@ def are_grey(files: Sequence[Path]) -> bool:
     """Whether all pictures are greyscale according to their headers.  Raises InvalidPicture."""
     modes = set()
     for file in files:
-        with _opened(file) as image:
+        with _open_picture(file) as image:
             modes.add(image.mode)
     return modes <= _GREY
 
@@ -299,11 +299,17 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
 
     Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`.
     """
-    size = _plain_size(source, max_pixels)
-    if size is not None and not isinstance(source, Path) and mode == "RGB" and frame is not None and frame.needed_share(*size) > 0.5:
+    size = _find_plain_size(source, max_pixels)
+    if (
+        size is not None
+        and not isinstance(source, Path)
+        and mode == "RGB"
+        and frame is not None
+        and frame.compute_needed_share(*size) > 0.5
+    ):
         with suppress(ValueError):  # Pillow's own way tells what is wrong
             return frame.fit(decode_plain(source, size))
-    with _opened(source, max_pixels) as image:
+    with _open_picture(source, max_pixels) as image:
         full_size = image.size
         if frame is not None:
             frame.reduce(image)
@@ -319,7 +325,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
 
 def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
     """A copy of a picture in memory, as `read_picture` would read it from a file.  Raises InvalidPicture."""
-    with _reading("the image"):
+    with _convert_errors("the image"):
         _check_pixels(image, MAX_PIXELS)
         own = image.copy()
         _turn_upright(own)
@@ -331,7 +337,7 @@ def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
 
 def read_file(file: Path) -> np.ndarray:
     """The content of a picture file, as requests send it: uint8 [number of bytes].  Raises InvalidPicture for an invalid header."""
-    with _opened(file):
+    with _open_picture(file):
         return np.fromfile(file, dtype=np.uint8)
 
 
@@ -341,24 +347,24 @@ def read_pictures(files: Sequence[Path], mode: Mode, frame: Frame | None = None)
     With a frame, the array is in a temporary file, so that a data set may be larger than the memory.
     Raises InvalidDataset if sizes differ, or if there are too many.
     """
-    first = channels_first(read_picture(files[0], mode, frame))
+    first = put_channels_first(read_picture(files[0], mode, frame))
     shape = (len(files), *first.shape)
     if frame is None:
         check_size(files[0].parent, len(files) * first.nbytes)
         pictures = np.empty(shape, dtype=np.uint8)
     else:
-        cache_dir().mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryFile(dir=cache_dir()) as space:
+        get_cache_dir().mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=get_cache_dir()) as space:
             pictures = np.asarray(np.memmap(space, dtype=np.uint8, shape=shape, mode="w+"))
     for index, file in enumerate(files):
-        picture = channels_first(read_picture(file, mode, frame))
+        picture = put_channels_first(read_picture(file, mode, frame))
         if picture.shape != first.shape:
-            raise InvalidDataset(f"{files[0]} is {_size(first)} and {file} {_size(picture)}; resize them to one size first")
+            raise InvalidDataset(f"{files[0]} is {_format_size(first)} and {file} {_format_size(picture)}; resize them to one size first")
         pictures[index] = picture
     return pictures
 
 
-def channels_first(image: Image.Image) -> np.ndarray:
+def put_channels_first(image: Image.Image) -> np.ndarray:
     """A greyscale or colour picture as uint8 [C, H, W]."""
     values = np.asarray(image)
     if values.ndim == 2:
@@ -408,17 +414,17 @@ class PictureFiles:
 
 def decode_picture(data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS) -> np.ndarray:
     """The content of a picture file -> uint8 [1, C, H, W].  Raises InvalidPicture."""
-    return np.ascontiguousarray(channels_first(read_picture(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
+    return np.ascontiguousarray(put_channels_first(read_picture(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
 
 
-def _plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
-    size = None if isinstance(source, Path) else plain_size(source)
+def _find_plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
+    size = None if isinstance(source, Path) else read_plain_size(source)
     if size is not None and math.prod(size) <= max_pixels:
         return size
     return None
 
 
-def _size(picture: np.ndarray) -> str:
+def _format_size(picture: np.ndarray) -> str:
     return f"{picture.shape[2]}x{picture.shape[1]}"
 
 
@@ -439,13 +445,13 @@ def _is_on_its_side(image: Image.Image) -> bool:
 
 def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
     """The picture with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
-    shown = _eight_bits(image, kind)
+    shown = _reduce_to_8_bits(image, kind)
     if shown.has_transparency_data:
-        return _on_white(shown)
+        return _paste_on_white(shown)
     return shown
 
 
-def _on_white(image: Image.Image) -> Image.Image:
+def _paste_on_white(image: Image.Image) -> Image.Image:
     """A picture with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
     front = image if image.mode == "RGBA" else image.convert("RGBA")
     white = Image.new("RGB", image.size, "white")
@@ -453,7 +459,7 @@ def _on_white(image: Image.Image) -> Image.Image:
     return white
 
 
-def _eight_bits(image: Image.Image, kind: str | None) -> Image.Image:
+def _reduce_to_8_bits(image: Image.Image, kind: str | None) -> Image.Image:
     """The picture with 8 bits per channel, because Pillow would clip larger values at 255.  `kind`: Pillow's name of the file format.
 
     Raises ValueError for floats and 32-bit integers, whose range is unknown.
@@ -466,16 +472,16 @@ def _eight_bits(image: Image.Image, kind: str | None) -> Image.Image:
 
 
 @contextmanager
-def _opened(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
+def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
     name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", io.BytesIO(source))
-    with _reading(name), Image.open(file, formats=FORMATS) as image:
+    with _convert_errors(name), Image.open(file, formats=FORMATS) as image:
         _check_pixels(image, max_pixels)
         yield image
 
 
 @contextmanager
-def _reading(name: str) -> Iterator[None]:
+def _convert_errors(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as exc:

@@ -6,14 +6,14 @@ from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 
-def placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
+def describe_placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
     """The tiers that run stages, like `device+edge`.  `exit_ends`: number of stages up to each exit of the model."""
     p, q = decision.cuts
     bounds = (0, p, q, exit_ends[decision.exit])
     return "+".join(tier for tier, start, stop in zip(TIERS, bounds, bounds[1:], strict=False) if stop > start)
 
 
-def choice(decision: Decision, tiers: str) -> str:
+def describe_choice(decision: Decision, tiers: str) -> str:
     """What the device sends, and where to: `webp1 to edge`, or `input to cloud` for the input as it is.
 
     It is `device only` if the device sends nothing, and `inner cut` if it computes a part of the network.

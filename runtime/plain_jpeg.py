@@ -20,7 +20,7 @@ _SEGMENT = struct.Struct(">HH")
 _FRAME = struct.Struct(">BHHB")
 
 
-def plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
+def read_plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
     """Width and height of a colour JPEG file without metadata; None for any other content."""
     if data[:2] != b"\xff\xd8":
         return None
@@ -44,5 +44,5 @@ def plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
 
 
 def decode_plain(data: bytes | memoryview, size: tuple[int, int]) -> Image.Image:
-    """The picture in RGB.  `size` must be that of `plain_size`.  Raises ValueError if the file is damaged."""
+    """The picture in RGB.  `size` must be that of `read_plain_size`.  Raises ValueError if the file is damaged."""
     return Image.frombytes("RGB", size, data, "jpeg", "RGB", "")

@@ -8,10 +8,10 @@ Progress = Callable[[str, float], None]
 """Receives the name of the current step and the completed share of the whole, in [0, 1]."""
 
 
-def silent(step: str, share: float) -> None:
+def ignore_progress(step: str, share: float) -> None:
     """A progress callback that does nothing."""
 
 
-def between(progress: Progress, start: float, stop: float) -> Progress:
+def scale_progress(progress: Progress, start: float, stop: float) -> Progress:
     """A progress callback for one part of an operation.  It maps the part's progress to the range `start` to `stop` of the whole."""
     return lambda step, share: progress(step, start + share * (stop - start))

@@ -18,7 +18,7 @@ from typing import Literal, get_args
 from drlctl.runtime.messages import LinkView
 from drlctl.runtime.messages.route_map import MAX_EDGES
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
-from drlctl.runtime.transport.tcp_model import random_fraction
+from drlctl.runtime.transport.tcp_model import hash_to_fraction
 
 Routing = Literal["home", "round-robin", "least-outstanding", "two-choices", "c3", "price"]
 ROUTINGS: tuple[Routing, ...] = get_args(Routing)
@@ -95,35 +95,35 @@ class Router:
     """Moving average of the jobs of other devices on the edges that it has chosen."""
 
 
-def leg_of(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
+def make_leg(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
     """A leg from the view of its link."""
     queue_s = link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S) + link.overdue_s
     return Leg(queue_s, link.rate_bytes_per_s, link.delay_s, backlog_s, time_factor)
 
 
-def finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
+def estimate_finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
     """Seconds from now until a leg's server has computed work that is ready for its link in `start_s`. The way back takes `delay_s` more.
 
     envs/cost/predictor.py computes the same for many decisions at once.
     """
     sent_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S)
-    return _computed_s(sent_s, leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
+    return _estimate_done_s(sent_s, leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
 
 
-def least_answer_s(delay_s: float, work_s: float, next_delay_s: float, next_work_s: float) -> float:
+def estimate_min_answer_s(delay_s: float, work_s: float, next_delay_s: float, next_work_s: float) -> float:
     """Seconds from the end of sending until the answer is back, over two legs with empty queues. Admission control counts on this."""
-    first_s = _computed_s(0.0, delay_s, 0.0, work_s)
-    return _computed_s(first_s, next_delay_s, 0.0, next_work_s) + next_delay_s + delay_s
+    first_s = _estimate_done_s(0.0, delay_s, 0.0, work_s)
+    return _estimate_done_s(first_s, next_delay_s, 0.0, next_work_s) + next_delay_s + delay_s
 
 
-def _computed_s(sent_s: float, delay_s: float, backlog_s: float, work_s: float) -> float:
+def _estimate_done_s(sent_s: float, delay_s: float, backlog_s: float, work_s: float) -> float:
     arrives_s = sent_s + delay_s
     if work_s:
         return max(arrives_s, backlog_s) + work_s
     return arrives_s
 
 
-def new_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
+def make_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
     """The router of a device that has sent nothing yet. It assumes a small request that needs a tenth of its deadline on the edge."""
     return Router(
         ROUTINGS.index(routing), zlib.crc32(device.encode()), num_devices, UsualRequest(uplink_bytes=4096.0, edge_s=deadline_s / 10)
@@ -132,10 +132,10 @@ def new_router(routing: Routing, device: str, num_devices: int, deadline_s: floa
 
 def note_request(usual: UsualRequest, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
     """Update the moving averages with a request that a decision sends to an edge."""
-    usual.uplink_bytes = _smoothed(usual.uplink_bytes, uplink_bytes)
-    usual.edge_s = _smoothed(usual.edge_s, edge_s)
-    usual.wan_bytes = _smoothed(usual.wan_bytes, wan_bytes)
-    usual.cloud_s = _smoothed(usual.cloud_s, cloud_s)
+    usual.uplink_bytes = _smooth(usual.uplink_bytes, uplink_bytes)
+    usual.edge_s = _smooth(usual.edge_s, edge_s)
+    usual.wan_bytes = _smooth(usual.wan_bytes, wan_bytes)
+    usual.cloud_s = _smooth(usual.cloud_s, cloud_s)
     usual.cloud_share += SMOOTHING * ((cloud_s > 0) - usual.cloud_share)
 
 
@@ -145,7 +145,7 @@ def note_choice(router: Router, route: Route) -> None:
     router.crowd += SMOOTHING * (route.edge_jobs - router.crowd)
 
 
-def _smoothed(mean: float, value: float) -> float:
+def _smooth(mean: float, value: float) -> float:
     if mean and value:
         return mean + SMOOTHING * (value - mean)
     return max(mean, value)
@@ -160,33 +160,33 @@ def score(router: Router, route: Route, index: int, num_routes: int) -> float:
         return route.num_own + age
     if router.rule == TWO_CHOICES:
         if _is_drawn(router, index, num_routes):
-            return _answer_s(route, router.usual)
+            return _estimate_answer_s(route, router.usual)
         return math.inf
     if router.rule == C3:
-        return _c3_s(router, route)
-    return _price_s(router, route, index)
+        return _score_c3_s(router, route)
+    return _score_price_s(router, route, index)
 
 
-def _answer_s(route: Route, usual: UsualRequest) -> float:
+def _estimate_answer_s(route: Route, usual: UsualRequest) -> float:
     """Seconds until the edge's answer to a usual request is back."""
-    return finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
+    return estimate_finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
 
 
 def _is_drawn(router: Router, index: int, num_routes: int) -> bool:
     """Whether a route is one of two random ones. Source: Mitzenmacher, IEEE TPDS 12(10), 2001."""
-    first = int(random_fraction(router.salt, 2 * router.turn) * num_routes)
-    step = 1 + int(random_fraction(router.salt, 2 * router.turn + 1) * (num_routes - 1))
+    first = int(hash_to_fraction(router.salt, 2 * router.turn) * num_routes)
+    step = 1 + int(hash_to_fraction(router.salt, 2 * router.turn + 1) * (num_routes - 1))
     return index == first or index == (first + step) % num_routes
 
 
-def _c3_s(router: Router, route: Route) -> float:
+def _score_c3_s(router: Router, route: Route) -> float:
     """The time on the link, plus the cube of the estimated queue in service times. Source: Suresh et al., NSDI 2015, section 3.1."""
-    link_s = finish_s(route.edge, 0.0, router.usual.uplink_bytes, 0.0) + route.edge.delay_s
+    link_s = estimate_finish_s(route.edge, 0.0, router.usual.uplink_bytes, 0.0) + route.edge.delay_s
     queue = 1 + route.num_own * router.num_devices + route.edge_jobs
     return link_s + queue**3 * router.usual.edge_s * route.edge.time_factor / route.cores
 
 
-def _price_s(router: Router, route: Route, index: int) -> float:
+def _score_price_s(router: Router, route: Route, index: int) -> float:
     """The time of a usual request, plus the delay that it causes other jobs on the edge, plus a random term.
 
     Devices that act on the same old reports rush to the same edge. So the more others there are, the less a reported backlog counts, and
@@ -194,16 +194,16 @@ def _price_s(router: Router, route: Route, index: int) -> float:
     """
     usual = router.usual
     edge = route.edge
-    arrives_s = finish_s(edge, 0.0, usual.uplink_bytes, 0.0)
+    arrives_s = estimate_finish_s(edge, 0.0, usual.uplink_bytes, 0.0)
     work_s = usual.edge_s * edge.time_factor
     wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
     imposed_s = work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
     on_edge_s = arrives_s + wait_s + work_s + imposed_s
     in_cloud_s = on_edge_s if route.is_direct else 2 * on_edge_s
     if route.reaches_cloud:
-        in_cloud_s = finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
+        in_cloud_s = estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
-    chance = max(random_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
+    chance = max(hash_to_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
     drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)  # Gumbel's trick
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
     return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * drawn

@@ -9,11 +9,11 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udf
 """Control characters, line separators, changes of the writing direction, and surrogates, which cannot be encoded."""
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """The text as one line that cannot control a terminal. Its control characters become JSON escapes, so a line of JSON stays valid."""
     return _CONTROL.sub(lambda found: json.dumps(found[0])[1:-1], text)
 
 
-def printable_block(text: str) -> str:
-    """`printable` for text of several lines. All but the first are indented, so that none looks like another message."""
-    return "\n  ".join(map(printable, text.split("\n")))
+def make_printable_block(text: str) -> str:
+    """`make_printable` for text of several lines. All but the first are indented, so that none looks like another message."""
+    return "\n  ".join(map(make_printable, text.split("\n")))

@@ -16,7 +16,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.inference.providers import CPU, with_cpu
+from drlctl.runtime.inference.providers import CPU, append_cpu
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
@@ -79,7 +79,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def __post_init__(self) -> None:
         check_ranges(self)
-        with_cpu(self.providers or ())
+        append_cpu(self.providers or ())
 
     @property
     def emulated(self) -> bool:
@@ -91,17 +91,17 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """The order for an Engine; empty if providers are to be measured."""
         return self.providers or ((CPU,) if self.emulated else ())
 
-    def cores_on(self, host_cores: int) -> int:
+    def choose_cores(self, host_cores: int) -> int:
         """The number of workers on a host with `host_cores` usable cores."""
         return self.cores or (1 if self.emulated else host_cores)
 
-    def threads_on(self, host_cores: int) -> int:
+    def choose_threads(self, host_cores: int) -> int:
         """The most threads for one request on a host with `host_cores` usable cores."""
         if self.emulated:
             return 1
-        return min(self.threads, self.cores_on(host_cores), host_cores)
+        return min(self.threads, self.choose_cores(host_cores), host_cores)
 
-    def slowdown_for(self, full_model_reference_s: float) -> float:
+    def compute_slowdown(self, full_model_reference_s: float) -> float:
         """The effective slowdown, at least 1, for a model whose full fp32 form takes `full_model_reference_s` on the host."""
         if self.full_model_s is None:
             wanted = self.slowdown
@@ -109,7 +109,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             wanted = self.full_model_s / full_model_reference_s
         return max(1.0, wanted)
 
-    def full_model_s_for(self, full_model_reference_s: float) -> float:
+    def compute_full_model_s(self, full_model_reference_s: float) -> float:
         """Seconds of a model's full fp32 form on this tier, given its time on the host."""
         if self.full_model_s is None:
             return full_model_reference_s * self.slowdown
@@ -178,7 +178,7 @@ class NamedLink(NamedTuple):
     config: LinkConfig
 
 
-def node_name(group: str, index: int) -> str:
+def make_node_name(group: str, index: int) -> str:
     """The first node of a tier or group has its name, the next ones `edge-1`, `edge-2` and so on."""
     if index == 0:
         return group
@@ -268,10 +268,10 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 NODE_NAME.fullmatch(name) is not None, f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}"
             )
         taken = {"cloud", "controller"}
-        for name in (*self.names("device"), *self.names("edge")):
+        for name in (*self.list_names("device"), *self.list_names("edge")):
             require(name not in taken, f"the name {name!r} is taken by another node; rename its table")
             taken.add(name)
-        edges = self.names("edge")
+        edges = self.list_names("edge")
         for name, group in self.devices.items():
             is_valid = set(group.edges) <= set(edges) and len(set(group.edges)) == len(group.edges)
             require(is_valid, f"devices.{name}.edges: expected different ones of {', '.join(edges)}, got {', '.join(group.edges)}")
@@ -288,26 +288,26 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Whether devices send requests straight to the cloud."""
         return self.cloud_uplink is not None and self.routing != "home"
 
-    def names(self, tier: Tier) -> tuple[str, ...]:
+    def list_names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
         groups: Mapping[str, NodeGroup] = self.devices if tier == "device" else self.edges if tier == "edge" else {}
         counts = {name: group.count for name, group in groups.items()} or {tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]}
-        return tuple(node_name(name, index) for name, count in counts.items() for index in range(count))
+        return tuple(make_node_name(name, index) for name, count in counts.items() for index in range(count))
 
     @cached_property
     def _devices(self) -> dict[str, tuple[DeviceGroup, str]]:
         """Device -> its group, and the first device of its cell."""
         return {
-            node_name(name, index): (group, node_name(name, index - index % group.per_cell))
+            make_node_name(name, index): (group, make_node_name(name, index - index % group.per_cell))
             for name, group in self.devices.items()
             for index in range(group.count)
         }
 
     @cached_property
     def _edges(self) -> dict[str, EdgeGroup]:
-        return {node_name(name, index): group for name, group in self.edges.items() for index in range(group.count)}
+        return {make_node_name(name, index): group for name, group in self.edges.items() for index in range(group.count)}
 
-    def group(self, tier: Tier, name: str) -> NodeGroup:
+    def get_group(self, tier: Tier, name: str) -> NodeGroup:
         """The group that says how a node differs from the usual machine; a default group if the topology does not name the node."""
         if tier == "device":
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
@@ -315,22 +315,22 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return self._edges.get(name, _USUAL_EDGE)
         return _USUAL_EDGE
 
-    def machine(self, tier: Tier, name: str) -> TierConfig:
+    def get_machine(self, tier: Tier, name: str) -> TierConfig:
         """The usual machine with the cores of one node."""
-        cores = self.group(tier, name).cores
+        cores = self.get_group(tier, name).cores
         if cores is None:
             return self.tier(tier)
         return msgspec.structs.replace(self.tier(tier), cores=cores)
 
-    def servers_of(self, device: str, index: int) -> tuple[str, ...]:
+    def list_servers(self, device: str, index: int) -> tuple[str, ...]:
         """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
-        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.names("edge")
+        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.list_names("edge")
         home = index % len(edges)
         if self.routing == "home":
             return (edges[home],)
         return (*edges[home:], *edges[:home], *(["cloud"] if self.has_direct_route else []))
 
-    def uplink_of(self, device: str, server: str) -> NamedLink:
+    def get_uplink(self, device: str, server: str) -> NamedLink:
         """The link from a device to an edge, or to the cloud."""
         group, first_in_cell = self._devices.get(device, (_USUAL_DEVICE, device))
         if server == "cloud":
@@ -341,7 +341,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return NamedLink(f"uplink:{device}:{server}", own)
         return NamedLink("uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}", group.uplink or self.uplink)
 
-    def wan_of(self, edge: str) -> NamedLink:
+    def get_wan(self, edge: str) -> NamedLink:
         """The link from an edge to the cloud."""
         return NamedLink("wan" if edge == "edge" else f"wan:{edge}", self._edges.get(edge, _USUAL_EDGE).wan or self.wan)
 
@@ -354,22 +354,22 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         links = usual | of_devices | of_edges
         return {key: link for key, link in links.items() if link is not None}
 
-    def with_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
+    def map_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
         """A copy with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
         replace = msgspec.structs.replace
 
-        def changed(holder: object, *kinds: str) -> dict[str, LinkConfig]:
+        def change_links(holder: object, *kinds: str) -> dict[str, LinkConfig]:
             return {kind: change(kind, link) for kind in kinds if (link := getattr(holder, kind)) is not None}
 
         return replace(
             self,
-            **changed(self, "uplink", "wan"),
+            **change_links(self, "uplink", "wan"),
             cloud_uplink=self.cloud_uplink and change("uplink", self.cloud_uplink),
-            devices={name: replace(group, **changed(group, "uplink")) for name, group in self.devices.items()},
-            edges={name: replace(group, **changed(group, "uplink", "wan")) for name, group in self.edges.items()},
+            devices={name: replace(group, **change_links(group, "uplink")) for name, group in self.devices.items()},
+            edges={name: replace(group, **change_links(group, "uplink", "wan")) for name, group in self.edges.items()},
         )
 
-    def usual_nodes(self) -> Topology:
+    def keep_usual_nodes(self) -> Topology:
         """A copy with only one usual device and one usual edge."""
         return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
 
@@ -382,12 +382,12 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return MISSED_PERIODS * self.telemetry_period_s
         return self.peer_timeout_s
 
-    def without_reuse(self) -> Topology:
+    def strip_reuse(self) -> Topology:
         """The topology for profiles: one device and one edge, and no cache or filter."""
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), cache=None, filter=None) for name in TIERS)
-        return msgspec.structs.replace(self.usual_nodes(), device=device, edge=edge, cloud=cloud)
+        return msgspec.structs.replace(self.keep_usual_nodes(), device=device, edge=edge, cloud=cloud)
 
-    def without_sharing(self) -> Topology:
+    def strip_sharing(self) -> Topology:
         """A copy with one tenant and no batches on every tier."""
         device, edge, cloud = (msgspec.structs.replace(self.tier(name), tenancy=ONE_TENANT, batching=NO_BATCHING) for name in TIERS)
         return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud)
@@ -396,7 +396,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The configuration of one tier."""
         return (self.device, self.edge, self.cloud)[TIERS.index(tier)]
 
-    def emulation_notice(self) -> list[str]:
+    def describe_emulation(self) -> list[str]:
         """One sentence for each emulated or modelled part of this topology; empty if all of it is real."""
         if self.stretch != 1:
             lines = [f"all times are {self.stretch:g} times as long as in the described system"]
@@ -409,7 +409,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             elif tier.slowdown > 1:
                 lines.append(f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference")
             if tier.batching.max_batch > 1 and tier.emulated:
-                lines.append(f"{name}: time of batches MODELLED, {_batch_model(tier.batching)} of a run's time paid once for all its rows")
+                lines.append(
+                    f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a run's time paid once for all its rows"
+                )
         for node, group in (*self.devices.items(), *self.edges.items()):
             if group.time_factor != 1:
                 lines.append(f"{node}: EMULATED, computations take {group.time_factor:g} times as long as on the usual machine of its tier")
@@ -429,17 +431,17 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 _USUAL_DEVICE, _USUAL_EDGE = DeviceGroup(), EdgeGroup()
 
 
-def _batch_model(batching: BatchingConfig) -> str:
+def _describe_batch_model(batching: BatchingConfig) -> str:
     if batching.fixed_fraction is None:
         return "the measured share"
     return f"{batching.fixed_fraction:.0%}"
 
 
-def without_emulation(topology: Topology) -> Topology:
+def strip_emulation(topology: Topology) -> Topology:
     """The same tiers and links, none of them slowed down or delayed."""
     real: dict[str, object] = {
         tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")
     }
     for key in ("devices", "edges"):
         real[key] = {name: msgspec.structs.replace(group, time_factor=1.0) for name, group in getattr(topology, key).items()}
-    return msgspec.structs.replace(topology, **real).with_links(lambda _, link: msgspec.structs.replace(link, emulated=False))
+    return msgspec.structs.replace(topology, **real).map_links(lambda _, link: msgspec.structs.replace(link, emulated=False))

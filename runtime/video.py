@@ -63,7 +63,7 @@ def is_video(source: str) -> bool:
     return _is_stream(source) or _is_camera(source) or Path(source).suffix.lower() in SUFFIXES
 
 
-def without_password(source: str) -> str:
+def hide_password(source: str) -> str:
     """Return the source in a form that is safe to log.
 
     An address keeps only its scheme, host and port, because cameras also take passwords in paths and queries.
@@ -80,7 +80,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
     with needs_extra("video", "reading a video"):
         import av
 
-    name = without_password(source)
+    name = hide_password(source)
     number = 0
     try:
         with ExitStack() as stack:
@@ -141,7 +141,7 @@ def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) ->
 
     def keep_reading() -> None:
         try:
-            with closing(_reconnecting(source, rest, stopping)) as frames:
+            with closing(_read_and_reconnect(source, rest, stopping)) as frames:
                 for frame in frames:
                     replace(frame)
         except Exception as exc:  # noqa: BLE001  # the caller gets it
@@ -159,9 +159,9 @@ def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) ->
         reader.join(FIRST_PAUSE_S * 4)  # a silent source would hold it for SILENCE_S
 
 
-def _reconnecting(source: str, frames: Generator[VideoFrame], stopping: threading.Event) -> Generator[VideoFrame]:
+def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: threading.Event) -> Generator[VideoFrame]:
     """Yield the frames after the first, and reconnect whenever the source is lost.  Numbers and times continue across connections."""
-    details = {"source": without_password(source)}
+    details = {"source": hide_password(source)}
     number = 1
     first_s = time.monotonic()
     pause_s = 0.0

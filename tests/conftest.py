@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from drlctl.runtime.files import cache_dir
+from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
 
@@ -30,7 +30,7 @@ settings.register_profile("any host", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=10)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
 
-CACHE = cache_dir()
+CACHE = get_cache_dir()
 """Read now, because tests change the environment."""
 MAX_REPEATS = 2
 START_PROCESS = subprocess.Popen.__init__

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from drlctl import Client
-from drlctl.runtime.transport.sockets import port_of
+from drlctl.runtime.transport.sockets import parse_port
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 from tests.drlctl.site.test_site import LIMIT_S, environment, free_address, running
 from tests.runtime.models.onnx_files import COLOURS, EYE, write
@@ -28,7 +28,7 @@ def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path:
     other = write(tmp_path, NET, order=EYE[::-1]).rename(tmp_path / "other.onnx")
     file = write(tmp_path, NET, order=EYE)
     assert run_cli("models", "add", str(file), "--variants", "fp32").returncode == 0
-    port, address, rng = port_of(free_address()), free_address(), np.random.default_rng(0)
+    port, address, rng = parse_port(free_address()), free_address(), np.random.default_rng(0)
     first = environment(tmp_path / "first")
     with ExitStack() as stack:
         own = ("--listen", free_address(), "--node-listen", address, "--http", "127.0.0.1:0", "--node-http", "", "--tier", "device")

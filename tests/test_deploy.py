@@ -14,8 +14,8 @@ import yaml
 
 from drlctl.cli import app
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.services import Unit, controller_unit, node_unit
-from drlctl.operate.systemd_units import unit_text
+from drlctl.operate.services import Unit, make_controller_unit, make_node_unit
+from drlctl.operate.systemd_units import format_unit
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.site.first_boot import FirstBoot, save_first_boot
 from drlctl.site.machine import NodeOptions
@@ -50,7 +50,7 @@ def units(tmp_path: Path) -> list[Unit]:
     """Those of a first machine, in a folder whose name needs quoting."""
     folder = tmp_path / 'my 100% "$site"'
     prepare_site(folder)
-    return [controller_unit(folder), node_unit(folder / "node")]
+    return [make_controller_unit(folder), make_node_unit(folder / "node")]
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_the_units_have_valid_options(units: list[Unit]) -> None:
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
 def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     for unit in units:
-        (tmp_path / unit.file_name).write_text(unit_text(unit, "root"))
+        (tmp_path / unit.file_name).write_text(format_unit(unit, "root"))
     done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True, check=False)
     assert [line for line in done.stderr.splitlines() if "drlctl" in line] == []
 
@@ -79,8 +79,8 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     ],
 )
 def test_the_unit_follows_from_the_options(tmp_path: Path, options: NodeOptions, readable: str, has_devices: bool) -> None:
-    save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cpu",)).changed(options)))
-    lines = unit_text(node_unit(tmp_path), "shop").splitlines()
+    save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cpu",)).override(options)))
+    lines = format_unit(make_node_unit(tmp_path), "shop").splitlines()
     assert f'BindReadOnlyPaths=-"{readable}"' in lines
     assert ("PrivateDevices=yes" not in lines) == has_devices
 

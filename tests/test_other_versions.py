@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, BundleFiles, open_bundle, pack_bundle, save_bundle
-from drlctl.operate.status import Questions, status_of
+from drlctl.operate.status import Questions, build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import parse_manifest
@@ -83,11 +83,11 @@ def test_a_refusal_is_logged_once_and_listed_while_it_lasts() -> None:
     others = OtherVersions("edge")
     notes = [note for number in range(100) for note in others.add("key", "camera", OtherVersion(str(number), is_older=True), 0.0)]
     assert len(notes) == 1
-    assert others.sentences(KEEP_S) == ("upgrade drlctl on camera: it runs an older version than edge (99)",)
-    assert not others.sentences(KEEP_S + 1)
+    assert others.list_sentences(KEEP_S) == ("upgrade drlctl on camera: it runs an older version than edge (99)",)
+    assert not others.list_sentences(KEEP_S + 1)
     for number in range(100):
         others.add(str(number), str(number), OtherVersion("", is_older=True), 0.0)
-    assert len(others.sentences(0.0)) == MAX_LISTED
+    assert len(others.list_sentences(0.0)) == MAX_LISTED
 
 
 # ---------------------------------------------------------------- peers
@@ -97,7 +97,7 @@ def test_a_refusal_is_logged_once_and_listed_while_it_lasts() -> None:
 def newer_listener() -> Iterator[str]:
     """The address of a process that does all that this version may expect of later ones: it answers with its notice."""
     done = threading.Event()
-    with Context() as context, contextlib.closing(context.router()) as router:
+    with Context() as context, contextlib.closing(context.open_router()) as router:
 
         def serve() -> None:
             poller = Poller([router])
@@ -137,7 +137,7 @@ def test_a_device_with_a_refused_edge_and_controller_answers_alone(digits_model:
         ):
             until(lambda: len(session.status().upgrades) == 2)
             assert session.infer("digits-cnn", load_examples(digits_model, "test").images[0], 5.0).status == "ok"
-            problems = " ".join(status_of({"device": session.status()}).problems)
+            problems = " ".join(build_status({"device": session.status()}).problems)
             assert f"the edge at {edge} runs a newer version" in problems
             assert f"the controller at {controller} runs a newer version" in problems
             newer.close()
@@ -160,7 +160,7 @@ def test_a_controller_refuses_another_version_and_shows_its_own(tmp_path: Path) 
             device.send([header_of(report | more, [])])
             device.receive()
             screen = io.StringIO()
-            print_status(status_of({"controller": device.ask(StatusQuery(request_id=1))}), screen)
+            print_status(build_status({"controller": device.ask(StatusQuery(request_id=1))}), screen)
             assert f"drlctl on {name}: {more.get('software', 'unknown version')}" in screen.getvalue()
         assert screen.getvalue().startswith("upgrade drlctl on the controller:")
         assert f"drlctl on controller: {SOFTWARE_VERSION}" in screen.getvalue()

@@ -127,7 +127,7 @@ def test_code_and_pages_name_only_extras_that_exist_and_never_drlctl_on_pypi() -
     ]
     text = "\n".join(path.read_text(encoding="utf-8") for path in files if path.name != "CHANGELOG.md")
     assert re.findall(r"install ['\"]?drlctl\[.*", text) == []
-    calls = re.findall(r"\b(?:require|installed|missing_extra)\((?:.*, )?\"(\w+)\"\)", text)
+    calls = re.findall(r"\b(?:require|is_installed|make_extra_error)\((?:.*, )?\"(\w+)\"\)", text)
     commands = re.findall(r"install .*\.\[([a-z,]+)\]", text)
     named = {*EXTRAS, *calls, *re.findall(r"extra `(\w+)`", text), *",".join(commands).split(",")}
     assert {"train", "mdns", "nvidia"} <= named <= set(PROJECT["optional-dependencies"])

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.extras import installed
+from drlctl.runtime.extras import is_installed
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import Topology
 
@@ -131,7 +131,7 @@ def test_policies_are_compared_in_the_simulator(python: Python) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not installed("train"), reason="needs the extra `train`")
+@pytest.mark.skipif(not is_installed("train"), reason="needs the extra `train`")
 def test_a_policy_is_trained_and_loaded(python: Python, tmp_path: Path) -> None:
     python("-m", "drlctl", "train", "calm", "--n-timesteps", "2048")
     python("-c", "import pathlib, drlctl.agents.learned.bundle as b; b.load_bundle(pathlib.Path('runs/train/bundle'))")

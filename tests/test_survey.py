@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.results.records import Record, by_policy, read_records
+from drlctl.experiments.results.records import Record, group_by_policy, read_records
 from drlctl.operate.local_site import launch_site
 from drlctl.runtime.models.build import build_task
 from drlctl.runtime.transport.session import Session
@@ -78,7 +78,7 @@ def load_records() -> dict[str, list[Record]]:
     (folder,) = Path("runs").iterdir()
     records = read_records(folder / "records.jsonl")
     assert not [record for record in records if record.failed]
-    return by_policy(records)
+    return group_by_policy(records)
 
 
 def test_each_technique_has_a_command_and_each_command_a_test() -> None:

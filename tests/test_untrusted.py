@@ -14,7 +14,7 @@ import pytest
 import tomli_w
 
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
-from drlctl.envs.live.training_job import job_access
+from drlctl.envs.live.training_job import build_job_access
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
@@ -22,7 +22,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import FitJob, NetworkSpec
 from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.model import job_of_model
+from drlctl.runtime.training.model import build_model_job
 from tests.agents.bundles import make_bundle
 
 TRAP = "trap:network"
@@ -61,17 +61,17 @@ def test_a_scenario(tmp_path: Path) -> None:
     for changed in with_trap({"name": "mine", "model": "digits-cnn", "fit": job}):
         path.write_text(tomli_w.dumps(changed))
         with contextlib.suppress(DrlctlError):
-            find_factory(job_of_model(load_scenario(path).fit)[0].network.factory)
+            find_factory(build_model_job(load_scenario(path).fit)[0].network.factory)
 
 
 @pytest.mark.slow
 def test_a_scenario_whose_job_claims_to_be_resolved() -> None:
     """The model names the network, and nodes get no permission for another."""
-    resolved, _ = job_of_model(JOB)
+    resolved, _ = build_model_job(JOB)
     for model in ("", JOB.model_name):
         job = msgspec.structs.replace(resolved, model=model, network=NetworkSpec(factory=TRAP))
-        assert job_of_model(job)[0].network == resolved.network
-        assert TRAP not in job_access(load_scenario("local").of_fit(job)).networks
+        assert build_model_job(job)[0].network == resolved.network
+        assert TRAP not in build_job_access(load_scenario("local").replace_fit(job)).networks
 
 
 def test_a_training_job(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from drlctl.agents.heuristics.edgent import Edgent, EdgentExtended
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.neurosurgeon import Neurosurgeon, NeurosurgeonExtended
-from drlctl.agents.heuristics.one_tier import one_tier
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.one_tier import make_one_tier
+from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.agents.heuristics.random_choice import RandomChoice
 from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
 from drlctl.agents.policy import Policy
@@ -26,10 +26,10 @@ HeuristicFactory = Callable[[CostModel, CostModel], Policy]
 
 HEURISTICS: dict[str, HeuristicFactory] = {
     "bandwidth-threshold": lambda _, catalogue: BandwidthThreshold(catalogue),
-    "cloud-only": lambda decisions, _: one_tier(decisions, "cloud"),
+    "cloud-only": lambda decisions, _: make_one_tier(decisions, "cloud"),
     "dads": lambda decisions, _: Dads(decisions),
-    "device-only": lambda decisions, _: one_tier(decisions, "device"),
-    "edge-only": lambda decisions, _: one_tier(decisions, "edge"),
+    "device-only": lambda decisions, _: make_one_tier(decisions, "device"),
+    "edge-only": lambda decisions, _: make_one_tier(decisions, "edge"),
     "edgent": lambda decisions, _: Edgent(decisions),
     "edgent-extended": lambda _, catalogue: EdgentExtended(catalogue),
     "generalist": lambda _, catalogue: make_generalist(catalogue),
@@ -38,7 +38,7 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "mu-linucb": lambda decisions, _: MuLinUCB(decisions),
     "neurosurgeon": lambda decisions, _: Neurosurgeon(decisions),
     "neurosurgeon-extended": lambda _, catalogue: NeurosurgeonExtended(catalogue),
-    "queue-price": lambda _, catalogue: QueuePrice(untuned(catalogue)),
+    "queue-price": lambda _, catalogue: QueuePrice(remove_tuning(catalogue)),
     "random": lambda _, catalogue: RandomChoice(catalogue),
     "receding-horizon": lambda _, catalogue: RecedingHorizon(catalogue),
 }

@@ -19,7 +19,7 @@ import math
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts
-from drlctl.agents.heuristics.selection import device_to_edge
+from drlctl.agents.heuristics.selection import select_device_to_edge
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
@@ -46,7 +46,7 @@ class LinearEstimate:
         """[D] estimated values of `xs` [D, size]."""
         return xs @ (self._inverse @ self._sum)
 
-    def uncertainty(self, xs: FloatArray) -> FloatArray:
+    def compute_uncertainty(self, xs: FloatArray) -> FloatArray:
         """[D] sqrt(x' A^-1 x)."""
         return np.sqrt(np.einsum("di,ij,dj->d", xs, self._inverse, xs))
 
@@ -93,9 +93,9 @@ class LinUCB(Bandit):
         features = self._encoder.encode_one(observation)
         timeline = self._predictor.run(RawState.from_observation(observation))
         predicted = timeline.cost[:, 0].copy()
-        with_queues = self._predictor.cost_with_queues(timeline)[:, 0]
+        with_queues = self._predictor.compute_queue_cost(timeline)[:, 0]
         xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)
-        values = with_queues + self.estimate.mean(xs) - self.ALPHA * self.estimate.uncertainty(xs)
+        values = with_queues + self.estimate.mean(xs) - self.ALPHA * self.estimate.compute_uncertainty(xs)
         return self.take(observation, values, features.mask[0], xs, predicted)
 
     def observe(self, outcome: Outcome) -> None:
@@ -117,7 +117,7 @@ class MuLinUCB(Bandit):
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1
-        model = device_to_edge(decisions, (last,), "mu-linucb (fp32, cuts (j, end))")
+        model = select_device_to_edge(decisions, (last,), "mu-linucb (fp32, cuts (j, end))")
         cuts = Cuts(model)
         sent = model.mean("uplink_bytes")
         stages = np.array([model.exit_ends[decision.exit] - decision.cuts[0] for decision in model.decisions])
@@ -138,12 +138,12 @@ class MuLinUCB(Bandit):
         """The cut with the least optimistic latency."""
         self._num += 1
         self._horizon *= 2 if self._num > self._horizon else 1
-        allowed = self._predictor.allowed(RawState.from_observation(observation))[0]
+        allowed = self._predictor.find_allowed(RawState.from_observation(observation))[0]
         if self._num % math.ceil(self._horizon**self.MU) == 0 and (allowed & self._leaves).any():
             allowed = allowed & self._leaves
         size = self._xs.shape[1]
         alpha = 1 + self.NOISE * math.sqrt(size * math.log((1 + self._horizon) / self.DELTA))
-        optimism = alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.uncertainty(self._xs)
+        optimism = alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.compute_uncertainty(self._xs)
         return self.take(observation, self._device + self.estimate.mean(self._xs) - optimism, allowed, self._xs, self._device)
 
     def observe(self, outcome: Outcome) -> None:

@@ -23,7 +23,7 @@ class BandwidthThreshold(Rule):
     def __init__(self, catalogue: CostModel) -> None:
         device = catalogue.restrict(select(catalogue, lambda d, end: d.cuts[0] == end, "bandwidth-threshold (the device alone)"))
         edge = catalogue.restrict(select(catalogue, lambda d, end: d.cuts == (0, end), "bandwidth-threshold (the edge alone)"))
-        idle = idle_states(catalogue, RATES_BYTES_PER_S)
+        idle = make_idle_states(catalogue, RATES_BYTES_PER_S)
         on_device, on_edge = (Predictor(each).predict(idle).cost for each in (device, edge))
         cheaper = np.flatnonzero(on_edge.min(axis=1) < on_device.min(axis=1))
         first = int(cheaper[0]) if len(cheaper) else -1
@@ -37,7 +37,7 @@ class BandwidthThreshold(Rule):
         return np.stack([fast, ~fast]).astype(np.float64)
 
 
-def idle_states(cost_model: CostModel, rates_bytes_per_s: FloatArray) -> RawState:
+def make_idle_states(cost_model: CostModel, rates_bytes_per_s: FloatArray) -> RawState:
     """States without queues, with these rates of the uplink and the profile's other figures of the links."""
     raw = RawState.empty(len(rates_bytes_per_s))
     raw.uplink_rate_bytes_per_s = rates_bytes_per_s

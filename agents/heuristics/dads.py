@@ -15,7 +15,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts, Rule
-from drlctl.agents.heuristics.selection import device_to_edge
+from drlctl.agents.heuristics.selection import select_device_to_edge
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -25,12 +25,12 @@ class Dads(Rule):
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1
-        super().__init__("dads", device_to_edge(decisions, (last,), "dads (fp32, cuts (j, end))"))
+        super().__init__("dads", select_device_to_edge(decisions, (last,), "dads (fp32, cuts (j, end))"))
         self._cuts = Cuts(self.cost_model)
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, or the longest stages at heavy load."""
-        stages = np.stack(np.broadcast_arrays(*self._cuts.computing_s(raw), self._cuts.sending_s(raw)))
+        stages = np.stack(np.broadcast_arrays(*self._cuts.estimate_computing_s(raw), self._cuts.estimate_sending_s(raw)))
         total_s = stages.sum(axis=0)
         longest_s = stages.max(axis=0)
         of_fastest = np.take_along_axis(longest_s, total_s.argmin(axis=0)[None], axis=0)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts, Rule
-from drlctl.agents.heuristics.selection import device_to_edge
+from drlctl.agents.heuristics.selection import select_device_to_edge
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -28,15 +28,15 @@ class Edgent(Rule):
 
     def __init__(self, decisions: CostModel) -> None:
         exits = range(len(decisions.exit_ends))
-        super().__init__("edgent", device_to_edge(decisions, exits, "edgent (fp32, cuts (j, end))"))
+        super().__init__("edgent", select_device_to_edge(decisions, exits, "edgent (fp32, cuts (j, end))"))
         self._cuts = Cuts(self.cost_model)
         self._exits_after = np.array([[exits[-1] - decision.exit] for decision in self.decisions])
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for each deeper exit."""
-        device_s, edge_s = self._cuts.computing_s(raw)
-        latency_s = device_s + edge_s + self._cuts.sending_s(raw)
-        return in_time_first(latency_s, raw.deadline_s, self._exits_after)
+        device_s, edge_s = self._cuts.estimate_computing_s(raw)
+        latency_s = device_s + edge_s + self._cuts.estimate_sending_s(raw)
+        return rank_in_time_first(latency_s, raw.deadline_s, self._exits_after)
 
 
 class EdgentExtended(Rule):
@@ -48,9 +48,9 @@ class EdgentExtended(Rule):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for the expected error in percent."""
-        return in_time_first(self.predictor.run(raw).latency_s, raw.deadline_s, 100 * self._error)
+        return rank_in_time_first(self.predictor.run(raw).latency_s, raw.deadline_s, 100 * self._error)
 
 
-def in_time_first(latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray) -> FloatArray:
+def rank_in_time_first(latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray) -> FloatArray:
     """Values [D, N] that rank decisions: those in time by `penalty` [D, 1] <= 100 and then latency, followed by late ones by latency."""
     return latency_s + MAX_SECONDS * np.where(latency_s <= deadline_s, penalty, 1000.0)

@@ -12,18 +12,18 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import load_file
 
-from drlctl.agents.heuristics.queue_price import untuned
+from drlctl.agents.heuristics.queue_price import remove_tuning
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
     PRIOR_INDEX,
     STATE_FIELDS,
-    schema_of,
-    state_fields,
+    get_schema,
+    list_state_fields,
 )
 
 WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
@@ -31,12 +31,12 @@ WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
 
 def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
     """The generalist as a bundle that chooses from this catalogue.  It decides no tau."""
-    shape, arrays = generalist_network(catalogue)
+    shape, arrays = load_generalist_network(catalogue)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
-        feature_schema=schema_of(catalogue),
-        catalogue_digest=decisions_digest(catalogue.decisions),
+        feature_schema=get_schema(catalogue),
+        catalogue_digest=hash_decisions(catalogue.decisions),
         cost_model=catalogue,
         provenance=provenance,
     )
@@ -46,13 +46,13 @@ def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
 def make_generalist(catalogue: CostModel) -> BundlePolicy:
     """The generalist as a policy for this catalogue, without the factors that were tuned for a scenario."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
-    return BundlePolicy(build_generalist(untuned(catalogue), provenance), "generalist")
+    return BundlePolicy(build_generalist(remove_tuning(catalogue), provenance), "generalist")
 
 
-def generalist_network(cost_model: CostModel) -> Weights:
+def load_generalist_network(cost_model: CostModel) -> Weights:
     """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
-    arrays = dict(_weights())
-    arrays["state_weight"] = _widened(arrays["state_weight"], len(state_fields(cost_model)))
+    arrays = dict(_load_weights())
+    arrays["state_weight"] = _widen(arrays["state_weight"], len(list_state_fields(cost_model)))
     hidden_size, candidate_size = arrays["candidate_weight"].shape
     shape = NetworkShape(
         state_size=arrays["state_weight"].shape[1], candidate_size=candidate_size, hidden_size=hidden_size, prior_index=PRIOR_INDEX
@@ -60,13 +60,13 @@ def generalist_network(cost_model: CostModel) -> Weights:
     return Weights(shape, arrays)
 
 
-def _widened(weight: Float32, num_features: int) -> Float32:
+def _widen(weight: Float32, num_features: int) -> Float32:
     """A copy with columns of zeros for further features."""
     return np.pad(weight, ((0, 0), (0, num_features - weight.shape[1])))
 
 
 @cache
-def _weights() -> dict[str, Float32]:
+def _load_weights() -> dict[str, Float32]:
     arrays: dict[str, Float32] = load_file(WEIGHTS)
     found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
     if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):

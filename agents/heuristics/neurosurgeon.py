@@ -19,7 +19,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.rule import Cuts, Rule
-from drlctl.agents.heuristics.selection import device_to_edge
+from drlctl.agents.heuristics.selection import select_device_to_edge
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 
@@ -32,14 +32,14 @@ class Neurosurgeon(Rule):
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1
-        super().__init__("neurosurgeon", device_to_edge(decisions, (last,), "neurosurgeon (fp32, cuts (j, end))"))
+        super().__init__("neurosurgeon", select_device_to_edge(decisions, (last,), "neurosurgeon (fp32, cuts (j, end))"))
         self._cuts = Cuts(self.cost_model)
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted latencies."""
         cuts = self._cuts
-        device_s, edge_s = cuts.computing_s(raw)
-        return device_s + edge_s + cuts.sending_s(raw) + cuts.leaves_device * raw.edge_backlog_s
+        device_s, edge_s = cuts.estimate_computing_s(raw)
+        return device_s + edge_s + cuts.estimate_sending_s(raw) + cuts.leaves_device * raw.edge_backlog_s
 
 
 class NeurosurgeonExtended(Greedy):

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from drlctl.agents.heuristics.selection import Static, accurate_formats, is_plain, select
+from drlctl.agents.heuristics.selection import Static, is_plain, list_accurate_formats, select
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.messages import Tier
 
 
-def one_tier(cost_model: CostModel, tier: Tier) -> Static:
+def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
     """The policy `<tier>-only`.  It sends a picture in the fastest accurate format.  Raises InvalidDecision if the tier cannot run it."""
     name = f"{tier}-only"
     last = 0 if cost_model.models and tier == "device" else len(cost_model.exit_ends) - 1
     end = cost_model.exit_ends[last]
     cuts = {"device": (end, end), "edge": (0, end), "cloud": (0, 0)}[tier]
     plain = select(cost_model, lambda d, _: is_plain(d) and d.exit == last and d.cuts == cuts, name)[0]
-    formats = cost_model.restrict(accurate_formats(cost_model, plain))
+    formats = cost_model.restrict(list_accurate_formats(cost_model, plain))
     seconds = formats.mean("device_s") + formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
     return Static(name, formats.decisions[int(seconds.argmin())])

@@ -40,9 +40,9 @@ class QueuePrice(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs for this request and later ones; infinite for decisions that make no sense."""
         timeline = self.predictor.run(raw)
-        return np.where(self.predictor.find_sensible(raw, timeline), self.predictor.cost_with_queues(timeline), np.inf)
+        return np.where(self.predictor.find_sensible(raw, timeline), self.predictor.compute_queue_cost(timeline), np.inf)
 
 
-def untuned(cost_model: CostModel) -> CostModel:
+def remove_tuning(cost_model: CostModel) -> CostModel:
     """The cost model with the default queue factors, no fleet factors, and overload relief switched on."""
     return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None, relieves_overload=True)

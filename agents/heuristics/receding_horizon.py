@@ -41,7 +41,7 @@ class RecedingHorizon(Rule):
         decided = np.repeat(np.arange(num_decisions), num)
         for _ in range(NUM_LATER):
             self.advance(later, decided, gap_s)
-            costs = np.where(self.predictor.allowed(later).T, self.predictor.run(later).cost, np.inf)
+            costs = np.where(self.predictor.find_allowed(later).T, self.predictor.run(later).cost, np.inf)
             decided = costs.argmin(axis=0)
             total += costs.min(axis=0).reshape(num_decisions, num)
         return total

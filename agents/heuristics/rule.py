@@ -35,7 +35,7 @@ class Rule(ABC):
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """Indices [N] of the decisions, the first if several are equal.  Raises NoDecision if a request has none."""
-        values = np.where(self.predictor.allowed(raw).T, self.values(raw), np.inf)
+        values = np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)
         if not np.isfinite(values.min(axis=0)).all():
             raise NoDecision(f"{self.name} has no decision, because none of {len(self.decisions)} is allowed and has a finite value")
         return values.argmin(axis=0)
@@ -57,12 +57,12 @@ class Cuts:
         self._per_file_byte = (cost_model.mixture @ cost_model.per_file_byte["uplink_bytes"])[:, None]
         self._mean_file_bytes = cost_model.files.mean_bytes if cost_model.files is not None else 0.0
 
-    def computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
+    def estimate_computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
         """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
         edge, device = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
         return self.device_s * device, self.edge_s * edge
 
-    def sending_s(self, raw: RawState) -> FloatArray:
+    def estimate_sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate.  A picture file counts with its actual size."""
         input_bytes = raw.input_bytes
         if input_bytes is None:

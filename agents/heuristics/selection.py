@@ -51,7 +51,7 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
     return found
 
 
-def device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
+def select_device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
 
     A picture can be sent in every accurate format.  For a task, all on the device means its first model.
@@ -61,10 +61,10 @@ def device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> Co
     found = select(
         cost_model, lambda d, end: is_plain(d) and (d.exit in wanted or (is_task and d.cuts[0] == end)) and d.cuts[1] == end, what
     )
-    return cost_model.restrict([each for decision in found for each in accurate_formats(cost_model, decision)])
+    return cost_model.restrict([each for decision in found for each in list_accurate_formats(cost_model, decision)])
 
 
-def accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
+def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
     """The decision `plain` in each picture format that loses at most MAX_ACCURACY_LOSS of accuracy, including the unchanged picture.
 
     The published heuristics have no codecs.  Without this choice they would send much more than a learned policy.

@@ -22,17 +22,17 @@ from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
-from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import open_regular, replace_directory
-from drlctl.runtime.newer_data import has_unknown_name, newer_file_text, unknown_fields
+from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
@@ -75,7 +75,7 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     tau_network: NetworkShape | None = None
     """Scores the values of tau in `cost_model.job.taus`; None if the policy decides no training job's tau."""
     feature_schema: str
-    """The features that the network was trained on, from `schema_of`."""
+    """The features that the network was trained on, from `get_schema`."""
     catalogue_digest: str
     cost_model: CostModel
     """The cost model of the catalogue.  Its decision k is action k."""
@@ -93,7 +93,7 @@ class BundleFiles(NamedTuple):
     manifest: bytes
     weights: bytes
 
-    def by_name(self) -> dict[str, bytes]:
+    def map_by_name(self) -> dict[str, bytes]:
         """Name of each file -> its content."""
         return {MANIFEST_NAME: self.manifest, WEIGHTS_NAME: self.weights}
 
@@ -103,7 +103,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     manifest: BundleManifest
     arrays: dict[str, Float32]
-    """Tensors by their names in `NetworkShape.tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
+    """Tensors by their names in `NetworkShape.list_tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     files: BundleFiles | None = None
     """The files as they were read or written; None if the bundle was neither read nor written."""
 
@@ -117,7 +117,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         arrays = {name: np.zeros_like(array) if name.endswith(_OUTPUT) else array for name, array in self.arrays.items()}
         return Bundle(manifest=self.manifest, arrays=arrays)
 
-    def fitted(self, cost_model: CostModel) -> Bundle:
+    def replace_cost_model(self, cost_model: CostModel) -> Bundle:
         """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
         return Bundle(manifest=msgspec.structs.replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
 
@@ -131,22 +131,22 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         manifest = msgspec.structs.replace(
             self.manifest,
             cost_model=cost_model,
-            feature_schema=schema_of(cost_model),
+            feature_schema=get_schema(cost_model),
             network=shape,
             tau_network=other.manifest.tau_network,
         )
         return Bundle(manifest=manifest, arrays=arrays)
 
-    def network(self) -> ScoringNetwork:
+    def build_network(self) -> ScoringNetwork:
         """A new network with these weights.  Each thread needs its own."""
         return ScoringNetwork(self.manifest.network, self.arrays)
 
-    def tau_network(self) -> ScoringNetwork | None:
+    def build_tau_network(self) -> ScoringNetwork | None:
         """A new network that scores values of tau; None if the policy decides no tau."""
         shape = self.manifest.tau_network
         if shape is None:
             return None
-        return ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.tensor_shapes()})
+        return ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()})
 
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
@@ -194,7 +194,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
                 "because the model, topology or objective differs; train a bundle for this scenario"
             )
 
-    def other_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
+    def compare_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
         """Warnings, a line each, about another scenario name or other objective weights than in training.  The bundle still works."""
         origin = self.manifest.provenance.scenario
         trained = self.manifest.cost_model.objective
@@ -215,11 +215,12 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         trained, offered = (each.taus if each is not None else () for each in (self.manifest.cost_model.job, job))
         if trained != offered:
             raise InvalidBundle(
-                f"the bundle was trained to decide {_taus(trained)}, this scenario needs {_taus(offered)}; train a bundle for this scenario"
+                f"the bundle was trained to decide {_describe_taus(trained)}, this scenario needs {_describe_taus(offered)};"
+                " train a bundle for this scenario"
             )
 
 
-def _taus(taus: tuple[int, ...]) -> str:
+def _describe_taus(taus: tuple[int, ...]) -> str:
     if taus:
         return f"tau among {', '.join(map(str, taus))}"
     return "no tau"
@@ -229,7 +230,7 @@ def pack_bundle(bundle: Bundle) -> Bundle:
     """The bundle with its digests and its files."""
     weights = pack_tensors(dict(sorted(bundle.arrays.items())))
     manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
-    manifest = msgspec.structs.replace(manifest, digest=_manifest_digest(manifest))
+    manifest = msgspec.structs.replace(manifest, digest=_hash_manifest(manifest))
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
     files = BundleFiles(text, weights)
     return msgspec.structs.replace(bundle, manifest=manifest, files=files)
@@ -242,7 +243,7 @@ def save_bundle(bundle: Bundle, path: Path) -> Bundle:
     """
     packed = pack_bundle(bundle)
     assert packed.files is not None
-    replace_directory(path, packed.files.by_name())
+    replace_directory(path, packed.files.map_by_name())
     return packed
 
 
@@ -271,8 +272,8 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
             f"{path / WEIGHTS_NAME} is corrupt or belongs to another bundle: its SHA-256 is {digest[:12]}, the manifest expects "
             f"{manifest.weights_sha256[:12]}; copy the bundle again"
         )
-    arrays = _decode_weights(files.weights, _tensor_shapes(manifest), path)
-    if manifest.feature_schema != schema_of(manifest.cost_model):
+    arrays = _decode_weights(files.weights, _list_tensor_shapes(manifest), path)
+    if manifest.feature_schema != get_schema(manifest.cost_model):
         log.warning("%s was trained on older features, so it decides as the queue price; train it again, or use the generalist", path)
         return _reduce_to_rule(manifest, files)
     return Bundle(manifest=manifest, arrays=arrays, files=files)
@@ -281,14 +282,14 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
 def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
     """A bundle of older features without its corrections, so that an upgraded site goes on serving."""
     replace = msgspec.structs.replace
-    size = len(state_fields(manifest.cost_model))
+    size = len(list_state_fields(manifest.cost_model))
     manifest = replace(
         manifest,
         network=replace(manifest.network, state_size=size, candidate_size=len(CANDIDATE_FIELDS), prior_index=PRIOR_INDEX),
         tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
-        feature_schema=schema_of(manifest.cost_model),
+        feature_schema=get_schema(manifest.cost_model),
     )
-    arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _tensor_shapes(manifest).items()}
+    arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _list_tensor_shapes(manifest).items()}
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
@@ -323,26 +324,26 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
             return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise InvalidBundle(
-            newer_file_text(where, str(exc)) if has_unknown_name(exc) else f"{where} is not a bundle manifest: {exc}"
+            describe_newer_file(where, str(exc)) if has_unknown_name(exc) else f"{where} is not a bundle manifest: {exc}"
         ) from exc
     if schema > BUNDLE_SCHEMA:
-        raise InvalidBundle(newer_file_text(where, f"schema {schema} against {BUNDLE_SCHEMA}"))
+        raise InvalidBundle(describe_newer_file(where, f"schema {schema} against {BUNDLE_SCHEMA}"))
     raise InvalidBundle(f"{where} has schema {schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this drlctl")
 
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
-    if unknown := unknown_fields(manifest, written, skipped={"provenance", "load_s"}):
-        raise InvalidBundle(newer_file_text(where, f"it has the field {unknown[0]}"))
-    digest = _manifest_digest(msgspec.structs.replace(manifest, digest=""), written)
+    if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s"}):
+        raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
+    digest = _hash_manifest(msgspec.structs.replace(manifest, digest=""), written)
     if digest != manifest.digest:
         raise InvalidBundle(
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
         )
-    schema = schema_of(manifest.cost_model)
-    if (number := _number_of(manifest.feature_schema)) > _number_of(schema):
-        raise InvalidBundle(newer_file_text(where, f"features {number} against {_number_of(schema)}"))
-    num_state = len(state_fields(manifest.cost_model))
+    schema = get_schema(manifest.cost_model)
+    if (number := _parse_number(manifest.feature_schema)) > _parse_number(schema):
+        raise InvalidBundle(describe_newer_file(where, f"features {number} against {_parse_number(schema)}"))
+    num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
     if OLDER_FEATURES.fullmatch(manifest.feature_schema):
         num_state = manifest.network.state_size
@@ -350,20 +351,22 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     elif manifest.feature_schema != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train the bundle again")
     job = manifest.cost_model.job
-    if _sizes(manifest.network) != (num_state, num_candidate, PRIOR_INDEX):
-        raise InvalidBundle(f"{where}: the network's sizes {_sizes(manifest.network)} do not match its features; train the bundle again")
-    expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None
-    if _sizes(manifest.tau_network) != expected:
+    if _get_sizes(manifest.network) != (num_state, num_candidate, PRIOR_INDEX):
         raise InvalidBundle(
-            f"{where}: the tau network's sizes are {_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
+            f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its features; train the bundle again"
         )
-    if decisions_digest(manifest.cost_model.decisions) != manifest.catalogue_digest:
+    expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None
+    if _get_sizes(manifest.tau_network) != expected:
+        raise InvalidBundle(
+            f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
+        )
+    if hash_decisions(manifest.cost_model.decisions) != manifest.catalogue_digest:
         raise InvalidBundle(
             f"{where}: the cost model does not match the catalogue digest {manifest.catalogue_digest[:12]}; train the bundle again"
         )
 
 
-def _number_of(features: str) -> int:
+def _parse_number(features: str) -> int:
     """The number in front of a name like `1+job`; 0 for none."""
     number = features.partition("+")[0]
     if number.isdecimal() and len(number) < 6:
@@ -371,18 +374,18 @@ def _number_of(features: str) -> int:
     return 0
 
 
-def _sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
+def _get_sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
     if network is None:
         return None
     return (network.state_size, network.candidate_size, network.prior_index)
 
 
-def _tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
+def _list_tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
     if manifest.tau_network is None:
         tau_shapes = {}
     else:
-        tau_shapes = manifest.tau_network.tensor_shapes()
-    return manifest.network.tensor_shapes() | {TAU_PREFIX + name: shape for name, shape in tau_shapes.items()}
+        tau_shapes = manifest.tau_network.list_tensor_shapes()
+    return manifest.network.list_tensor_shapes() | {TAU_PREFIX + name: shape for name, shape in tau_shapes.items()}
 
 
 def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Path) -> dict[str, Float32]:
@@ -405,7 +408,7 @@ def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Pat
     return tensors
 
 
-def _manifest_digest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
+def _hash_manifest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
     """SHA-256 of the manifest's fields; with `written`, of the fields that it has."""
     fields = msgspec.to_builtins(manifest, order="deterministic")
     return _sha256(msgspec.json.encode(fields if written is None else _as_written(fields, written)))

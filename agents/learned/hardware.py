@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.envs.cost.ranges import median_rate
+from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Machine, Profile
 
@@ -35,32 +35,33 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> list[str]:
         """A line for each machine and link."""
-        return [f"{name}: {part.describe()}" for name, part in self._parts().items()]
+        return [f"{name}: {part.describe()}" for name, part in self._collect_parts().items()]
 
-    def differences(self, now: Hardware) -> list[str]:
+    def list_differences(self, now: Hardware) -> list[str]:
         """Warnings for a bundle that was trained for this hardware, a line for each machine or link that is notably faster or slower."""
-        parts = now._parts()
+        parts = now._collect_parts()
         return [
             f"the bundle was trained for another {name}: {trained.describe()}; here: {parts[name].describe()}"
-            for name, trained in self._parts().items()
-            if name in parts and max(_figure(trained), _figure(parts[name])) > NOTABLE_RATIO * min(_figure(trained), _figure(parts[name]))
+            for name, trained in self._collect_parts().items()
+            if name in parts
+            and max(_get_figure(trained), _get_figure(parts[name])) > NOTABLE_RATIO * min(_get_figure(trained), _get_figure(parts[name]))
         ]
 
-    def _parts(self) -> dict[str, Machine | Link]:
+    def _collect_parts(self) -> dict[str, Machine | Link]:
         return {**self.machines, **self.links}
 
 
-def _figure(part: Machine | Link) -> float:
+def _get_figure(part: Machine | Link) -> float:
     if isinstance(part, Machine):
         return part.full_model_s
     return part.rate_bytes_per_s
 
 
-def hardware_of(scenario: Scenario, profile: Profile) -> Hardware:
+def derive_hardware(scenario: Scenario, profile: Profile) -> Hardware:
     """The hardware of a scenario and a profile that fit (envs/pairing.py)."""
     links = {
         name: Link(
-            rate_bytes_per_s=median_rate(config, measured, name),
+            rate_bytes_per_s=compute_median_rate(config, measured, name),
             delay_s=config.delay_s if config.emulated else measured.delay_s,
             emulated=config.emulated and profile.speeds is None,  # else the scenario has a model of the measured link
         )

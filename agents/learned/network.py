@@ -35,7 +35,7 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
     prior_index: int
     """Column of the candidates' features with the prior cost: an estimate of the cost, minus that of the cheapest allowed candidate."""
 
-    def tensor_shapes(self) -> dict[str, tuple[int, ...]]:
+    def list_tensor_shapes(self) -> dict[str, tuple[int, ...]]:
         """Shapes of the scorer's float32 tensors, sorted by name."""
         hidden = self.hidden_size
         return {
@@ -54,14 +54,14 @@ class Weights(NamedTuple):
 
     shape: NetworkShape
     arrays: Mapping[str, Float32]
-    """At least the tensors of `shape.tensor_shapes()`."""
+    """At least the tensors of `shape.list_tensor_shapes()`."""
 
 
 class ScoringNetwork:
     """Scores candidates.  Not thread-safe, because it reuses its work arrays."""
 
     def __init__(self, shape: NetworkShape, arrays: Mapping[str, Float32]) -> None:
-        """`arrays` are copied.  They have the names and shapes of `shape.tensor_shapes()`."""
+        """`arrays` are copied.  They have the names and shapes of `shape.list_tensor_shapes()`."""
         self.shape = shape
         self._state_weight = np.ascontiguousarray(arrays["state_weight"].T)
         self._state_bias = arrays["state_bias"].copy()
@@ -74,37 +74,37 @@ class ScoringNetwork:
         self._work = self._allocate(1)
         self._zeros = np.zeros_like(self._work[0])
 
-    def logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
+    def compute_logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K]."""
         if len(candidates) != len(self._work[0]):
             self._work = self._allocate(len(candidates))
         first, second = self._work
-        candidates = _root(candidates)
+        candidates = _take_root(candidates)
         np.matmul(candidates, self._candidate_weight, out=first)
         np.add(first, state @ self._state_weight + self._state_bias, out=first)
-        self._activation(first)
+        self._apply_activation(first)
         np.matmul(first, self._hidden_weight, out=second)
         np.add(second, self._hidden_bias, out=second)
-        self._activation(second)
+        self._apply_activation(second)
         scores = second @ self._output_weight - self._greed * candidates[:, self.shape.prior_index]
         scores[mask == 0] = MASKED_LOGIT
         return scores
 
-    def logits_batch(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
+    def compute_logits_batch(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """Many observations: state [N, S], candidates [N, K, F], mask [N, K] -> logits [N, K]."""
-        rows = _root(candidates).reshape(mask.size, -1)  # one large product is faster than N small ones
+        rows = _take_root(candidates).reshape(mask.size, -1)  # one large product is faster than N small ones
         first = rows @ self._candidate_weight
         by_state = first.reshape(*mask.shape, -1)
         by_state += (state @ self._state_weight + self._state_bias)[:, None, :]
-        self._activation(first)
+        self._apply_activation(first)
         second = first @ self._hidden_weight
         second += self._hidden_bias
-        self._activation(second)
+        self._apply_activation(second)
         scores = (second @ self._output_weight - self._greed * rows[:, self.shape.prior_index]).reshape(mask.shape)
         scores[mask == 0] = MASKED_LOGIT
         return scores
 
-    def _activation(self, values: Float32) -> None:
+    def _apply_activation(self, values: Float32) -> None:
         if self._activate is not None:
             self._activate(values, out=values)
         else:
@@ -117,6 +117,6 @@ class ScoringNetwork:
         return np.empty(shape, np.float32), np.empty(shape, np.float32)
 
 
-def _root(values: Float32) -> Float32:
+def _take_root(values: Float32) -> Float32:
     roots: Float32 = np.sqrt(np.abs(values))
     return np.copysign(roots, values, out=roots)

@@ -24,8 +24,8 @@ class BundlePolicy:
         self._model = cost_model.model
         self.decisions = cost_model.decisions
         self._encoder = Encoder(cost_model)
-        self._network = bundle.network()
-        self._tau_network = bundle.tau_network()
+        self._network = bundle.build_network()
+        self._tau_network = bundle.build_tau_network()
         self._taus = cost_model.job.taus if cost_model.job is not None else ()
 
     def reset(self, seed: int) -> None:
@@ -41,7 +41,7 @@ class BundlePolicy:
                 f"the bundle was trained for model {self._model!r}, request {observation.request_id} is for {observation.model!r}"
             )
         features = self._encoder.encode_one(observation)
-        logits = self._network.logits(features.state[0], features.candidates[0], features.mask[0])
+        logits = self._network.compute_logits(features.state[0], features.candidates[0], features.mask[0])
         best = int(np.argmax(logits))
         # The sum is finite only if all K scores are, and needs one test in place of K.
         if not np.isfinite(logits.sum()):
@@ -51,17 +51,17 @@ class BundlePolicy:
         decision = self.decisions[best]
         if self._tau_network is None or observation.job is None or not observation.job.tau_due:
             return decision
-        return msgspec.structs.replace(decision, tau=self._best_tau(features, observation))
+        return msgspec.structs.replace(decision, tau=self._choose_tau(features, observation))
 
-    def scores(self, observation: Observation) -> NDArray[np.float32]:
+    def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
         """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
         features = self._encoder.encode_one(observation)
-        return self._network.logits(features.state[0], features.candidates[0], features.mask[0])
+        return self._network.compute_logits(features.state[0], features.candidates[0], features.mask[0])
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """The reachable candidates with the highest scores.  Raises NoDecision if a request has none, or a score is not finite."""
         features = self._encoder.encode(raw)
-        logits = self._network.logits_batch(features.state, features.candidates, features.mask)
+        logits = self._network.compute_logits_batch(features.state, features.candidates, features.mask)
         if not (np.isfinite(logits).all() and (logits.max(axis=1) > MASKED_LOGIT).all()):
             raise NoDecision("a request has no reachable candidate, or a score that is not finite")
         return logits.argmax(axis=1)
@@ -71,17 +71,17 @@ class BundlePolicy:
         features = self._encoder.encode(raw)
         if self._tau_network is None or features.taus is None or features.tau_mask is None:
             raise NoDecision("the bundle was trained without a training job, so it decides no tau")
-        logits = self._tau_network.logits_batch(features.state, features.taus, features.tau_mask)
+        logits = self._tau_network.compute_logits_batch(features.state, features.taus, features.tau_mask)
         if not np.isfinite(logits).all():
             raise NoDecision("a score of the tau network is not finite")
         taus: NDArray[np.int64] = np.array(self._taus)[logits.argmax(axis=1)]
         return taus
 
-    def _best_tau(self, features: Features, observation: Observation) -> int:
+    def _choose_tau(self, features: Features, observation: Observation) -> int:
         assert self._tau_network is not None
         assert features.taus is not None
         assert features.tau_mask is not None
-        logits = self._tau_network.logits(features.state[0], features.taus[0], features.tau_mask[0])
+        logits = self._tau_network.compute_logits(features.state[0], features.taus[0], features.tau_mask[0])
         if not np.isfinite(logits.sum()):
             raise NoDecision(f"the tau network's scores for request {observation.request_id} are not finite")
         return self._taus[int(np.argmax(logits))]

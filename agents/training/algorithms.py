@@ -57,7 +57,7 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kin
     return kind(
         CandidateScoringPolicy,
         env,
-        learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
         n_steps=config.n_steps,
         batch_size=config.batch_size or max(2, config.n_steps * env.num_envs // 8),
         n_epochs=config.n_epochs,
@@ -82,7 +82,7 @@ def make_dqn(
     agent = kind(
         CandidateScoringDQNPolicy,
         env,
-        learning_rate=linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
         buffer_size=config.buffer_size,
         learning_starts=config.learning_starts,
         batch_size=config.batch_size,
@@ -112,7 +112,7 @@ def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
     standardise(agent.policy, {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]})
 
 
-def scorer_of(agent: BaseAlgorithm) -> CandidateScorer:
+def get_scorer(agent: BaseAlgorithm) -> CandidateScorer:
     """The candidate scorer of a PPO or DQN agent."""
     policy = agent.policy
     if isinstance(policy, CandidateScoringDQNPolicy):
@@ -123,10 +123,10 @@ def scorer_of(agent: BaseAlgorithm) -> CandidateScorer:
     return scorer
 
 
-def linear_schedule(start: float, final_fraction: float) -> Callable[[float], float]:
+def make_linear_schedule(start: float, final_fraction: float) -> Callable[[float], float]:
     """A learning rate that falls linearly from `start` to `final_fraction * start`."""
 
-    def rate(progress_remaining: float) -> float:
+    def compute_rate(progress_remaining: float) -> float:
         return start * (final_fraction + (1 - final_fraction) * progress_remaining)
 
-    return rate
+    return compute_rate

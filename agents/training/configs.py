@@ -82,6 +82,6 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
 
 
-def config_of(algo: Algorithm, settings: dict[str, Any]) -> PPOConfig | DQNConfig:
+def build_config(algo: Algorithm, settings: dict[str, Any]) -> PPOConfig | DQNConfig:
     """The algorithm's defaults with a scenario's `training.settings`.  Raises InvalidConfig with the allowed names or range."""
     return decode_config(settings, CONFIGS[algo], f"training.settings of {algo}")

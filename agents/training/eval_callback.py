@@ -14,7 +14,7 @@ from stable_baselines3.common.callbacks import BaseCallback
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest
 from drlctl.agents.learned.network import Float32, ScoringNetwork
-from drlctl.agents.training.algorithms import scorer_of
+from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
 from drlctl.agents.tuning.held_out import Chooser, HeldOut, is_clearly_less
 from drlctl.envs.features.encoder import Features
@@ -64,8 +64,8 @@ class EvalCallback(BaseCallback):
         self._progress = progress
         self._num_evaluations = num_evaluations
         share = held_out.scenario.training.varied_share
-        self._episodes = [_Episodes("", held_out, 1 - share), *([_Episodes(VARIED, held_out.varied(), share)] if share else [])]
-        self._rule_costs = [each.held_out.costs_of(QueuePrice(held_out.cost_model)) for each in self._episodes]
+        self._episodes = [_Episodes("", held_out, 1 - share), *([_Episodes(VARIED, held_out.make_varied(), share)] if share else [])]
+        self._rule_costs = [each.held_out.evaluate_policy(QueuePrice(held_out.cost_model)) for each in self._episodes]
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds = 0.0
@@ -130,16 +130,16 @@ class EvalCallback(BaseCallback):
         self._progress(text, min(1.0, point.timesteps / self._manifest.provenance.timesteps))
 
     def _evaluate(self) -> CurvePoint:
-        learned = {self.phase.prefix + name: array for name, array in scorer_of(self.model).arrays().items()}
+        learned = {self.phase.prefix + name: array for name, array in get_scorer(self.model).arrays().items()}
         arrays = learned | self.phase.others
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
-        choose = network_chooser(bundle.network(), bundle.tau_network())
+        choose = make_network_chooser(bundle.build_network(), bundle.build_tau_network())
         costs = [each.held_out.costs(choose) for each in self._episodes]
         self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
         best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
         is_best = (
-            bool(self._weighted(costs).mean() < self._weighted(best_costs).mean())
-            and is_clearly_less(self._weighted(costs), self._weighted(self._rule_costs))
+            bool(self._weight_costs(costs).mean() < self._weight_costs(best_costs).mean())
+            and is_clearly_less(self._weight_costs(costs), self._weight_costs(self._rule_costs))
             and is_clearly_less(costs[0], self._rule_costs[0])
         )
         if is_best:
@@ -155,7 +155,7 @@ class EvalCallback(BaseCallback):
         self._folder.append(point)
         return point
 
-    def _weighted(self, costs: Sequence[Any]) -> NDArray[np.float64]:
+    def _weight_costs(self, costs: Sequence[Any]) -> NDArray[np.float64]:
         """The costs of all episodes in one array, weighted by their share and relative to the rule's mean."""
         parts = zip(costs, self._episodes, self._rule_costs, strict=True)
         return np.hstack([cost * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts])
@@ -168,13 +168,15 @@ class EvalCallback(BaseCallback):
         return self._folder.save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays))
 
 
-def network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:
+def make_network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:
     """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
 
     def choose(features: Features) -> NDArray[Any]:
-        decisions: NDArray[Any] = network.logits_batch(features.state, features.candidates, features.mask).argmax(axis=1)
+        decisions: NDArray[Any] = network.compute_logits_batch(features.state, features.candidates, features.mask).argmax(axis=1)
         if tau_network is None or features.taus is None or features.tau_mask is None:
             return decisions
-        return np.stack([decisions, tau_network.logits_batch(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1)
+        return np.stack(
+            [decisions, tau_network.compute_logits_batch(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1
+        )
 
     return choose

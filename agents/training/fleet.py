@@ -55,7 +55,7 @@ def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, f
     return agent
 
 
-def advantages_of(steps: SortedSteps, rewards: NDArray[Any], values: NDArray[Any], gamma: float, gae_lambda: float) -> NDArray[Any]:
+def estimate_advantages(steps: SortedSteps, rewards: NDArray[Any], values: NDArray[Any], gamma: float, gae_lambda: float) -> NDArray[Any]:
     """Generalised advantage estimates [T, N] along the steps of each device; 0 for steps that are not complete.
 
     Source: Schulman et al., arXiv 1506.02438, equation 16.
@@ -86,7 +86,7 @@ class FleetPPO(PPO):
     def train(self) -> None:
         """Replace the advantages of the rollout, and update the policy."""
         buffer = self.rollout_buffer
-        buffer.advantages = advantages_of(*_take_steps(self, self.reward_scale), buffer.values, self.gamma, self.gae_lambda)
+        buffer.advantages = estimate_advantages(*_take_steps(self, self.reward_scale), buffer.values, self.gamma, self.gae_lambda)
         buffer.returns = buffer.advantages + buffer.values
         super().train()
 

@@ -81,14 +81,14 @@ class Standardiser(nn.Module):
         return (features - self.mean) * self.gain
 
 
-def root(values: Tensor) -> Tensor:
+def take_root(values: Tensor) -> Tensor:
     """The square root with the argument's sign."""
     return values * values.abs().add_(1e-30).rsqrt_()
 
 
 def standardise(policy: nn.Module, samples: ObsTensors) -> None:
     """Fit the inputs of all networks of an untrained policy to typical observations."""
-    candidates = root(samples["candidates"][samples["mask"] != 0])
+    candidates = take_root(samples["candidates"][samples["mask"] != 0])
     for module in policy.modules():
         if isinstance(module, CandidateScorer | StateValue):
             module.of_state.fit(samples["state"])
@@ -126,27 +126,27 @@ class CandidateScorer(nn.Module):
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K]."""
-        candidates = root(obs["candidates"])
-        state_weight, candidate_weight, bias = self._first_layer()
+        candidates = take_root(obs["candidates"])
+        state_weight, candidate_weight, bias = self._fold_first_layer()
         of_states = (obs["state"] @ state_weight.T + bias).unsqueeze(1)
         size = math.ceil(BLOCK / candidates.shape[1])
         blocks = zip(torch.split(candidates, size), torch.split(of_states, size), strict=True)
-        learned = torch.cat([self._later_layers((block @ candidate_weight.T).add_(of_state)) for block, of_state in blocks])
+        learned = torch.cat([self._run_later_layers((block @ candidate_weight.T).add_(of_state)) for block, of_state in blocks])
         prior = candidates[:, :, self.shape.prior_index]
         scores: Tensor = self.log_kappa.exp() * (OUTPUT_GAIN * learned - prior)
         return scores.masked_fill(obs["mask"] == 0, MASKED_LOGIT)
 
-    def _later_layers(self, first: Tensor) -> Tensor:
+    def _run_later_layers(self, first: Tensor) -> Tensor:
         """The first layer's sums [n, K, hidden], which it overwrites -> outputs [n, K]."""
         second = self._activate(self.hidden(self._activate(first).flatten(0, 1)))
         return (second @ self.output.weight[0]).view(first.shape[:2])
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Load weights named as by `arrays`, but keep kappa.  The scorer then ranks as those weights do, and explores as before."""
-        given = {name: torch.tensor(arrays[name]) for name in self.shape.tensor_shapes()}
+        given = {name: torch.tensor(arrays[name]) for name in self.shape.list_tensor_shapes()}
         values = {
             "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,
-            "from_state.bias": given["state_bias"] + self._at_means(given["state_weight"], given["candidate_weight"]),
+            "from_state.bias": given["state_bias"] + self._project_means(given["state_weight"], given["candidate_weight"]),
             "from_state.weight": given["state_weight"] / self.of_state.gain,
             "hidden.bias": given["hidden_bias"],
             "hidden.weight": given["hidden_weight"],
@@ -154,18 +154,18 @@ class CandidateScorer(nn.Module):
         }
         self.load_state_dict(self.state_dict() | values)
 
-    def _first_layer(self) -> tuple[Tensor, Tensor, Tensor]:
+    def _fold_first_layer(self) -> tuple[Tensor, Tensor, Tensor]:
         """Weights of state and candidate, and the bias, with the standardisation in them."""
         state_weight = self.from_state.weight * self.of_state.gain
         candidate_weight = self.from_candidate.weight * self.of_candidate.gain
-        return state_weight, candidate_weight, self.from_state.bias - self._at_means(state_weight, candidate_weight)
+        return state_weight, candidate_weight, self.from_state.bias - self._project_means(state_weight, candidate_weight)
 
-    def _at_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
+    def _project_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
         return state_weight @ self.of_state.mean + candidate_weight @ self.of_candidate.mean
 
     def arrays(self) -> dict[str, Float32]:
-        """The weights by their names in `NetworkShape.tensor_shapes`."""
-        state_weight, candidate_weight, bias = self._first_layer()
+        """The weights by their names in `NetworkShape.list_tensor_shapes`."""
+        state_weight, candidate_weight, bias = self._fold_first_layer()
         tensors = {
             "candidate_weight": candidate_weight,
             "hidden_bias": self.hidden.bias,
@@ -198,7 +198,7 @@ class StateValue(nn.Module):
         of_best = candidates[torch.arange(len(best)), best]
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
-        inputs = [self.of_state(obs["state"]), self.of_candidate(root(of_best)), self.of_candidate(root(mean))]
+        inputs = [self.of_state(obs["state"]), self.of_candidate(take_root(of_best)), self.of_candidate(take_root(mean))]
         value: Tensor = self.output(self.layers(torch.cat(inputs, dim=1)))
         return value
 
@@ -239,30 +239,30 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
     def forward(self, obs: PyTorchObs, deterministic: bool = False) -> tuple[Tensor, Tensor, Tensor]:
         """Actions [N], values [N, 1] and log-probabilities [N]."""
-        features = self._features(obs)
-        distribution = self._distribution(features)
+        features = self._get_features(obs)
+        distribution = self._make_distribution(features)
         actions = distribution.get_actions(deterministic=deterministic)
         return actions, self.value(features), distribution.log_prob(actions)
 
     def evaluate_actions(self, obs: PyTorchObs, actions: Tensor) -> tuple[Tensor, Tensor, Tensor | None]:
         """Values [N, 1], log-probabilities [N] and entropies [N] of given actions."""
-        features = self._features(obs)
-        distribution = self._distribution(features)
+        features = self._get_features(obs)
+        distribution = self._make_distribution(features)
         return self.value(features), distribution.log_prob(actions), distribution.entropy()
 
     def get_distribution(self, obs: PyTorchObs) -> Distribution:
         """The distribution over candidates."""
-        return self._distribution(self._features(obs))
+        return self._make_distribution(self._get_features(obs))
 
     def predict_values(self, obs: PyTorchObs) -> Tensor:
         """Values [N, 1]."""
-        value: Tensor = self.value(self._features(obs))
+        value: Tensor = self.value(self._get_features(obs))
         return value
 
-    def _features(self, obs: PyTorchObs) -> ObsTensors:
+    def _get_features(self, obs: PyTorchObs) -> ObsTensors:
         return cast(ObsTensors, self.extract_features(obs))
 
-    def _distribution(self, features: ObsTensors) -> Distribution:
+    def _make_distribution(self, features: ObsTensors) -> Distribution:
         return cast(CategoricalDistribution, self.action_dist).proba_distribution(action_logits=self.scorer(features))
 
 

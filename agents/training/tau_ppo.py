@@ -52,7 +52,7 @@ class Decided(NamedTuple):
     """The tau that the tuned rule would have chosen."""
 
 
-def group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
+def compute_group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
     """[R, N] advantage of a decision at each request.  `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes."""
     to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(len(request_rewards), -1, GROUP_SIZE)
     centred = to_go - to_go.mean(axis=2, keepdims=True)
@@ -60,7 +60,7 @@ def group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -
     return advantages.reshape(request_rewards.shape)
 
 
-def last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
+def find_last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
     """Indices of the last decision in each round of each environment, for decisions in the order of their time."""
     _, from_end = np.unique(np.stack([envs, rounds])[:, ::-1], axis=1, return_index=True)
     return len(envs) - 1 - from_end
@@ -90,13 +90,15 @@ class TauPPO(PPO):
         decided, request_rewards, job_rewards = self._run_episodes(tau_env)
         self._has_imitated_now = not self.num_timesteps
         if self._has_imitated_now:
-            seen = _tensors(decided.state, decided.candidates, decided.mask)
+            seen = _to_tensors(decided.state, decided.candidates, decided.mask)
             standardise(self.policy, seen)
             imitate(self.policy, seen, tau_env.taus, decided.advised_tau)
-        kept = last_of_rounds(decided.env, decided.round)
+        kept = find_last_of_rounds(decided.env, decided.round)
         decided = Decided._make(array[kept] for array in decided)
         self.num_timesteps += request_rewards.size
-        self.rollout_buffer = self._buffer_of(decided, group_advantages(request_rewards, job_rewards)[decided.request, decided.env])
+        self.rollout_buffer = self._build_buffer(
+            decided, compute_group_advantages(request_rewards, job_rewards)[decided.request, decided.env]
+        )
         self.batch_size = -(-len(kept) // NUM_MINIBATCHES)
         callback.on_rollout_end()
         return callback.on_step()
@@ -114,23 +116,23 @@ class TauPPO(PPO):
         job_rewards = np.zeros(env.num_envs)
         while True:
             actions = np.zeros(env.num_envs, np.int64)
-            due = env.job_row("tau_due").nonzero()[0]
+            due = env.get_job_row("tau_due").nonzero()[0]
             if len(due):
                 seen = [features[name][due] for name in ("state", "candidates", "mask")]
                 with torch.no_grad():
-                    distribution = self.policy.get_distribution(_tensors(*seen))
+                    distribution = self.policy.get_distribution(_to_tensors(*seen))
                     drawn = distribution.sample()
                     log_probability = distribution.log_prob(drawn).numpy()
                 actions[due] = drawn.numpy()
-                where = (due, np.full(len(due), len(request_rewards)), env.job_row("num_rounds")[due].astype(np.int64))
-                parts.append(Decided._make([*seen, actions[due], log_probability, *where, env.advised_taus()[due]]))
+                where = (due, np.full(len(due), len(request_rewards)), env.get_job_row("num_rounds")[due].astype(np.int64))
+                parts.append(Decided._make([*seen, actions[due], log_probability, *where, env.advise_taus()[due]]))
             features, rewards, terminated, _, infos = env.step(actions)
             request_rewards.append(rewards - infos["job_reward"])
             job_rewards += infos["job_reward"]
             if terminated.any():
                 return Decided._make(map(np.concatenate, zip(*parts, strict=True))), np.array(request_rewards), job_rewards
 
-    def _buffer_of(self, decided: Decided, advantages: NDArray[np.float64]) -> DictRolloutBuffer:
+    def _build_buffer(self, decided: Decided, advantages: NDArray[np.float64]) -> DictRolloutBuffer:
         buffer = DictRolloutBuffer(len(advantages), cast(Any, self.observation_space), self.action_space, device=self.device)
         for name, array in buffer.observations.items():
             array[:, 0] = getattr(decided, name)
@@ -141,5 +143,5 @@ class TauPPO(PPO):
         return buffer
 
 
-def _tensors(*arrays: NDArray[Any]) -> ObsTensors:
+def _to_tensors(*arrays: NDArray[Any]) -> ObsTensors:
     return {name: torch.from_numpy(array).float() for name, array in zip(("state", "candidates", "mask"), arrays, strict=True)}

@@ -14,38 +14,38 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.logger import Logger, configure
 
-from drlctl.agents.heuristics.generalist import generalist_network
+from drlctl.agents.heuristics.generalist import load_generalist_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
-from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
-from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, make_dqn, make_ppo, scorer_of
-from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
-from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, network_chooser
+from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, get_scorer, make_dqn, make_ppo
+from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, build_config
+from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
 from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet_agent
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
 from drlctl.agents.tuning.goal_prices import fix_prices
-from drlctl.agents.tuning.held_out import HeldOut, best_fixed_tau, reference_costs
+from drlctl.agents.tuning.held_out import HeldOut, apply_best_fixed_tau, evaluate_references
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.device_steps import DeviceSteps
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.cost.catalogue import build_catalogue_costs, decisions_digest
+from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, USUAL_COST, schema_of, state_fields
+from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, USUAL_COST, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import event_driven_features, training_steps
+from drlctl.envs.simulation.supported import choose_training_steps, list_event_driven_features
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
@@ -85,7 +85,7 @@ def train(
     timesteps: int | None = None,
     num_envs: int | None = None,
     out_dir: Path,
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
     config: PPOConfig | DQNConfig | None = None,
     decisions: tuple[Decision, ...] | None = None,
     num_evaluations: int | None = None,
@@ -118,17 +118,17 @@ def train(
     it is for another catalogue or `start` for other features, and OSError when writing fails.
     """
     torch.set_num_threads(1)
-    timesteps = timesteps or training_steps(scenario)
-    settings = config or config_of(algo, scenario.training.settings)
+    timesteps = timesteps or choose_training_steps(scenario)
+    settings = config or build_config(algo, scenario.training.settings)
     chosen = decisions or build_catalogue_costs(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
-    num_held_out = num_held_out or scenario.episodes_like(NUM_HELD_OUT_SLOW if event_driven_features(scenario) else NUM_HELD_OUT)
-    num_evaluations = num_evaluations or scenario.episodes_like(NUM_EVALUATIONS)
+    num_held_out = num_held_out or scenario.scale_episodes(NUM_HELD_OUT_SLOW if list_event_driven_features(scenario) else NUM_HELD_OUT)
+    num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
-    held_out = best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
+    held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
     released = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
-    scores = reference_costs(held_out)
+    scores = evaluate_references(held_out)
     env = OffloadVectorEnv(
         scenario,
         profile,
@@ -140,21 +140,21 @@ def train(
     cost_model = env.cost_model
     usual_cost = scores["queue-price"]
     if scenario.job is not None:
-        usual_cost = float(held_out.costs_of(QueuePrice(cost_model), with_job=False).mean())
+        usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
     unit = (usual_cost + LEAST_RISK * price_miss(scenario.objective, cost_model.deadline_s)) / USUAL_COST
-    start = start or _default_start(settings.network, cost_model)
+    start = start or _choose_default_start(settings.network, cost_model)
     if fleet.num_devices > 1:
         steps = SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model))
         agent = make_agent(steps, settings, seed, start, fleet)
     else:
         request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
-        agent = make_agent(scaled(request_env, settings.reward_scale / unit, usual_cost), settings, seed, start)
+        agent = make_agent(scale_rewards(request_env, settings.reward_scale / unit, usual_cost), settings, seed, start)
     job = cost_model.job
-    untrained = untrained_taus(cost_model, seed) if job is not None else None
-    tau_steps = 0 if job is None else timesteps * (1 if event_driven_features(scenario) else TAU_STEPS_FACTOR)
-    manifest = _manifest(agent, released, _provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
+    untrained = make_tau_scorer(cost_model, seed) if job is not None else None
+    tau_steps = 0 if job is None else timesteps * (1 if list_event_driven_features(scenario) else TAU_STEPS_FACTOR)
+    manifest = _build_manifest(agent, released, _build_provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
     folder = TrainingFolder(out_dir)
-    requests = TrainingPhase(prefix="", others=tau_arrays(untrained), num_steps=timesteps)
+    requests = TrainingPhase(prefix="", others=export_tau_arrays(untrained), num_steps=timesteps)
     eval_callback = EvalCallback(
         held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
     )
@@ -165,7 +165,7 @@ def train(
     if learns_requests and not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
     if job is not None:
-        best = Bundle(manifest=manifest, arrays=scorer_of(agent).arrays()).as_rule()
+        best = Bundle(manifest=manifest, arrays=get_scorer(agent).arrays()).as_rule()
         if learns_requests:
             best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
@@ -174,9 +174,9 @@ def train(
         runs = OffloadVectorEnv(
             scenario, profile, num_runs, decisions=chosen, expected_error=True, pool_size=1, varied_share=scenario.training.varied_share
         )
-        adviser = TauTuner(scenario, profile, num_held_out).threshold().rule
+        adviser = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
         assert adviser is not None
-        tau_env = SB3VecEnv(TauEnv(runs, network_chooser(best.network()), adviser))
+        tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), adviser))
         learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed, TauPPO), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
@@ -202,7 +202,7 @@ def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: Train
         agent.learn(phase.num_steps - agent.num_timesteps, callback=eval_callback, reset_num_timesteps=False)
 
 
-def scaled(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) -> SB3VecEnv:
+def scale_rewards(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) -> SB3VecEnv:
     """The environment for stable-baselines3, with rewards (usual_cost - cost) * reward_scale.
 
     If `usual_cost` is near the mean cost of a request, returns are near 0 from the start, and the value network does not have to
@@ -230,7 +230,7 @@ def make_agent(
         agent = make_fleet_agent(env, config, seed, fleet)
         fit_inputs(agent, STEPS_PER_DEVICE * fleet.num_devices)
     if start is not None:
-        if start.shape != (shape := scorer_of(agent).shape):
+        if start.shape != (shape := get_scorer(agent).shape):
             raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")
         for module in agent.policy.modules():  # DQN has a second scorer in its target network
             if isinstance(module, CandidateScorer):
@@ -238,18 +238,18 @@ def make_agent(
     return agent
 
 
-def _default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
+def _choose_default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
     if network.start == "rule":
         return None
-    start = generalist_network(cost_model)
+    start = load_generalist_network(cost_model)
     return start if (start.shape.hidden_size, start.shape.activation) == (network.hidden_size, network.activation) else None
 
 
-def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
+def make_tau_scorer(cost_model: CostModel, seed: int) -> CandidateScorer:
     """An untrained scorer of the values of tau, which prefers the job's initial one."""
     network = TAU_CONFIG.network
     shape = NetworkShape(
-        state_size=len(state_fields(cost_model)),
+        state_size=len(list_state_fields(cost_model)),
         candidate_size=len(TAU_FIELDS),
         hidden_size=network.hidden_size,
         activation=network.activation,
@@ -260,27 +260,27 @@ def untrained_taus(cost_model: CostModel, seed: int) -> CandidateScorer:
         return CandidateScorer(shape, TAU_CONFIG.kappa)
 
 
-def tau_arrays(scorer: CandidateScorer | None) -> dict[str, Float32]:
+def export_tau_arrays(scorer: CandidateScorer | None) -> dict[str, Float32]:
     """The scorer's tensors by their names in a bundle; none without a scorer."""
     return {TAU_PREFIX + name: array for name, array in scorer.arrays().items()} if scorer is not None else {}
 
 
-def _manifest(
+def _build_manifest(
     agent: BaseAlgorithm, cost_model: CostModel, provenance: Provenance, scores: dict[str, float], taus: CandidateScorer | None
 ) -> BundleManifest:
     return BundleManifest(
         algorithm="ppo" if isinstance(agent, PPO) else "dqn",
-        network=scorer_of(agent).shape,
+        network=get_scorer(agent).shape,
         tau_network=taus.shape if taus is not None else None,
-        feature_schema=schema_of(cost_model),
-        catalogue_digest=decisions_digest(cost_model.decisions),
+        feature_schema=get_schema(cost_model),
+        catalogue_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=provenance,
         scores=scores,
     )
 
 
-def _provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int) -> Provenance:
+def _build_provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int) -> Provenance:
     return Provenance(
         scenario=scenario.name,
         seed=seed,
@@ -288,5 +288,5 @@ def _provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int)
         profile_digest=hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest(),
         created_at=datetime.now(UTC).isoformat(timespec="seconds"),
         versions={package: version(package) for package in _PACKAGES},
-        hardware=hardware_of(scenario, profile),
+        hardware=derive_hardware(scenario, profile),
     )

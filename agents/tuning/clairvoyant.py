@@ -21,7 +21,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
 from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.setup import Setup
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -34,7 +34,7 @@ _BLOCK = 128
 """Number of episodes that are simulated at once."""
 
 
-def clairvoyant_actions(
+def find_clairvoyant_actions(
     scenario: Scenario,
     profile: Profile,
     seeds: Sequence[int],
@@ -50,16 +50,16 @@ def clairvoyant_actions(
     event-driven simulator models, or with a training job or several devices.
     """
     others = {"a training job": scenario.job is not None, "several devices": scenario.topology.num_devices > 1}
-    if reasons := (*event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
+    if reasons := (*list_event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
         raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
     cost_model = build_catalogue_costs(scenario, profile, split, decisions)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
-    return np.concatenate([_block_actions(setup, rule, block, num_later) for block in blocks])
+    return np.concatenate([_find_block_actions(setup, rule, block, num_later) for block in blocks])
 
 
-def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
+def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
     """The clairvoyant choices, [seeds, requests].  Each episode runs in several equal environments, and copy c tries the c-th best."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
@@ -68,17 +68,17 @@ def _block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_lat
     batch.start(Pool(setup, seeds), episode, episode)
     while not batch.over:
         raw = batch.observe()
-        values = np.where(rule.predictor.allowed(raw).T, rule.values(raw), np.inf)
+        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)
         tried = values.argsort(axis=0, kind="stable")[rank, np.arange(len(episode))]
         allowed = np.isfinite(values[tried, np.arange(len(episode))])
-        costs = np.where(allowed, _rollout(batch.copy(), rule, tried, num_later), np.inf)
+        costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried, num_later), np.inf)
         best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
         chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
         batch.decide(chosen[-1][episode])
     return np.stack(chosen, axis=1)
 
 
-def _rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:
+def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:
     """Cost of the unfinished requests, of this one with the decisions `first` [N], and of `num_later` more that the rule decides."""
     cost = np.zeros(len(first))
     actions = first
@@ -89,4 +89,4 @@ def _rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later
             return cost
         if index < num_later:
             actions = rule.choose(batch.observe())
-    return cost + batch.pending_cost()
+    return cost + batch.compute_pending_cost()

@@ -8,13 +8,13 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import simulator_class
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.choose import choose_simulator
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.accounts import view_goals
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.goals import Goals, GoalViews
@@ -37,10 +37,10 @@ class GoalRun(NamedTuple):
 
 def run_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, first_seed: int = FIRST_SEED) -> GoalRun:
     """Simulate a policy.  Each episode has its share of the budgets."""
-    num_requests = max(scenario.workload.num_requests, scenario.episodes_like(NUM_REQUESTS))
+    num_requests = max(scenario.workload.num_requests, scenario.scale_episodes(NUM_REQUESTS))
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=num_requests))
-    num_episodes = scenario.episodes_like(NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
-    sim = simulator_class(scenario)(scenario, profile, num_episodes, decisions=policy.decisions, pool_size=1)
+    num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
+    sim = choose_simulator(scenario)(scenario, profile, num_episodes, decisions=policy.decisions, pool_size=1)
     raw = sim.reset(range(first_seed, first_seed + num_episodes))
     totals = np.zeros(3)
     for _ in range(sim.num_requests - 1):  # the last step would begin new accounts
@@ -58,7 +58,7 @@ def fix_prices(scenario: Scenario, profile: Profile, decisions: Sequence[Decisio
     """
     if not scenario.goals.has_prices:
         return scenario
-    run = run_goals(scenario, profile, QueuePrice(untuned(build_catalogue_costs(scenario, profile, decisions=decisions))))
+    run = run_goals(scenario, profile, QueuePrice(remove_tuning(build_catalogue_costs(scenario, profile, decisions=decisions))))
     weights = scenario.objective
     unit = price_miss(weights, scenario.workload.deadline_s)
     for views in zip(*run.devices, strict=True):

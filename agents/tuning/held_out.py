@@ -17,7 +17,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
@@ -45,7 +45,7 @@ class HeldOut:
         self.scenario = scenario
         self._profile = profile
         self._split = split
-        self._sim = simulator_class(scenario)(
+        self._sim = choose_simulator(scenario)(
             scenario,
             profile,
             num_episodes,
@@ -70,7 +70,7 @@ class HeldOut:
         """
         return self._run(lambda raw: choose(self.encoder.encode(raw)), with_job)
 
-    def costs_of(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
+    def evaluate_policy(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
         """Mean cost per request of each episode, [episodes], for a policy whose decisions are among those of the simulator.
 
         Without `tau`, a training job keeps its first tau.  Raises InvalidDecision for other decisions.
@@ -83,7 +83,7 @@ class HeldOut:
         rule.reset(0)
         job = self.cost_model.job
         assert job is not None, "a rule for tau needs a training job"
-        return self._run(lambda raw: np.stack([actions[policy.choose(raw)], job.rows_of(rule.choose_taus(raw))], axis=1), with_job, spec)
+        return self._run(lambda raw: np.stack([actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw))], axis=1), with_job, spec)
 
     def _run(self, act: Callable[[RawState], NDArray[Any]], with_job: bool, tau: TauSpec | None = None) -> NDArray[np.float64]:
         raw = self._sim.reset(self._seeds, tau)
@@ -94,16 +94,16 @@ class HeldOut:
             raw = step.raw
         return total
 
-    def varied(self) -> HeldOut:
+    def make_varied(self) -> HeldOut:
         """The same number of new episodes, all with links and loads that differ from the scenario's."""
         first_seed = int(self._seeds[-1]) + 1
         decisions = self.cost_model.decisions
         return HeldOut(self.scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed, varied_share=1)
 
-    def with_first_tau(self, tau: int) -> HeldOut:
+    def replace_first_tau(self, tau: int) -> HeldOut:
         """The same episodes with another initial tau of the training job."""
         fit = self.scenario.fit
-        scenario = self.scenario.of_fit(msgspec.structs.replace(fit, tau=msgspec.structs.replace(fit.tau, tau=tau)))
+        scenario = self.scenario.replace_fit(msgspec.structs.replace(fit, tau=msgspec.structs.replace(fit.tau, tau=tau)))
         first_seed = int(self._seeds[0])
         decisions = self.cost_model.decisions
         return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)
@@ -122,22 +122,22 @@ def split_actions(actions: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | N
     return (actions[:, 0], actions[:, 1])
 
 
-def best_fixed_tau(held_out: HeldOut) -> HeldOut:
+def apply_best_fixed_tau(held_out: HeldOut) -> HeldOut:
     """The same episodes, with the initial tau that costs least as a fixed one with the queue price.  Unchanged without a training job."""
-    costs = _fixed_tau_costs(held_out)
+    costs = _evaluate_fixed_taus(held_out)
     if costs:
-        return held_out.with_first_tau(min(costs, key=costs.__getitem__))
+        return held_out.replace_first_tau(min(costs, key=costs.__getitem__))
     return held_out
 
 
-def _fixed_tau_costs(held_out: HeldOut) -> dict[int, float]:
+def _evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
     """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
     job = held_out.cost_model.job
     rule = QueuePrice(held_out.cost_model)
-    return {tau: float(held_out.with_first_tau(tau).costs_of(rule).mean()) for tau in (job.taus if job is not None else ())}
+    return {tau: float(held_out.replace_first_tau(tau).evaluate_policy(rule).mean()) for tau in (job.taus if job is not None else ())}
 
 
-def reference_costs(held_out: HeldOut) -> dict[str, float]:
+def evaluate_references(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
     The policies are greedy and the queue price.  With a training job, both keep its initial tau, and the queue price is also evaluated with
@@ -145,6 +145,6 @@ def reference_costs(held_out: HeldOut) -> dict[str, float]:
     """
     model = held_out.cost_model
     rule = QueuePrice(model)
-    costs = {"greedy": held_out.costs_of(Greedy(model)), "queue-price": held_out.costs_of(rule)}
+    costs = {"greedy": held_out.evaluate_policy(Greedy(model)), "queue-price": held_out.evaluate_policy(rule)}
     means = {name: float(each.mean()) for name, each in costs.items()}
-    return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _fixed_tau_costs(held_out).items()}).items()))
+    return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _evaluate_fixed_taus(held_out).items()}).items()))

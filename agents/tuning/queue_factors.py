@@ -24,8 +24,8 @@ from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
-from drlctl.envs.simulation.choose import simulator_class
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.choose import choose_simulator
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
@@ -63,7 +63,7 @@ _FIRST_MARGIN = 0.3
 """Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
 
 
-def with_queue_factors(
+def add_queue_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> Scenario:
     """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors.
@@ -75,18 +75,18 @@ def with_queue_factors(
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
     if scenario.topology.num_devices > 1:
-        queue_factors, fleet_factors = tuned_fleet_factors(priced, profile, decisions, varied_share)
+        queue_factors, fleet_factors = tune_fleet_factors(priced, profile, decisions, varied_share)
         return msgspec.structs.replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return msgspec.structs.replace(scenario, queue_factors=tuned_factors(priced, profile, decisions, varied_share))
+    return msgspec.structs.replace(scenario, queue_factors=tune_factors(priced, profile, decisions, varied_share))
 
 
-def tuned_factors(
+def tune_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> QueueFactors:
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
-    effort = _SLOW if event_driven_features(scenario) else _FAST
+    effort = _SLOW if list_event_driven_features(scenario) else _FAST
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
-    simulate = partial(mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
     centre, seeds = _search(simulate, _START, _SPREAD, effort)
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[simulate(rivals, seeds).argmin()]
@@ -95,26 +95,26 @@ def tuned_factors(
         if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
             break
         found = found * _STEPS[costs.argmin()]
-    device, uplink, edge = _rounded(found)
+    device, uplink, edge = _round_factors(found)
     return device, uplink, edge
 
 
-def tuned_fleet_factors(
+def tune_fleet_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
 ) -> tuple[QueueFactors, FleetFactors]:
     """The best queue factors and fleet factors found for a scenario with several devices."""
-    if event_driven_features(scenario):
+    if list_event_driven_features(scenario):
         effort = _SLOW
     else:
         effort = msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
-    num_episodes, num_final = (scenario.episodes_like(num) for num in (effort.num_episodes, effort.num_final))
+    num_episodes, num_final = (scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final))
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
-    simulate = partial(mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = _search(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
-    device, uplink, edge, *of_fleet = _rounded(rivals[simulate(rivals, seeds).argmin()])
+    device, uplink, edge, *of_fleet = _round_factors(rivals[simulate(rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)
 
 
@@ -136,11 +136,11 @@ def _search(
     return np.exp(centre), range(seed, seed + effort.num_final)
 
 
-def _rounded(factors: FloatArray) -> list[float]:
+def _round_factors(factors: FloatArray) -> list[float]:
     return [float(f"{factor:.3g}") for factor in factors]
 
 
-def mean_costs(
+def simulate_mean_costs(
     scenario: Scenario,
     profile: Profile,
     decisions: Sequence[Decision],
@@ -148,8 +148,8 @@ def mean_costs(
     seeds: Sequence[int],
     varied_share: float = 0.0,
 ) -> FloatArray:
-    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `cost_with_queues`."""
-    sim = simulator_class(scenario)(
+    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `compute_queue_cost`."""
+    sim = choose_simulator(scenario)(
         scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1, varied_share=varied_share
     )
     predictor = Predictor(sim.cost_model, np.float32)
@@ -158,7 +158,7 @@ def mean_costs(
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
         timeline = predictor.run(raw)
-        costs = predictor.cost_with_queues(timeline, each)
+        costs = predictor.compute_queue_cost(timeline, each)
         step = sim.step(np.where(predictor.find_sensible(raw, timeline), costs, np.inf).argmin(axis=0))
         cost = cost + step.job_reward - step.reward
         raw = step.raw

@@ -13,7 +13,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import FIRST_SEED, with_queue_factors
+from drlctl.agents.tuning.queue_factors import FIRST_SEED, add_queue_factors
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
@@ -26,25 +26,27 @@ NUM_EPISODES = 64
 """Number of episodes on which the best fixed decision is chosen."""
 
 
-def best_fixed(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+def find_best_fixed(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
     """The candidate that costs least if it is taken for every request."""
-    costs = fixed_costs(HeldOut(scenario, profile, catalogue.decisions, scenario.episodes_like(NUM_EPISODES), first_seed=FIRST_SEED))
+    costs = simulate_fixed_costs(
+        HeldOut(scenario, profile, catalogue.decisions, scenario.scale_episodes(NUM_EPISODES), first_seed=FIRST_SEED)
+    )
     return Static("best-fixed", catalogue.decisions[int(costs.mean(axis=1).argmin())])
 
 
-def fixed_costs(held_out: HeldOut) -> FloatArray:
+def simulate_fixed_costs(held_out: HeldOut) -> FloatArray:
     """[D, episodes] mean cost per request if each candidate is taken for every request.
 
     The row with the least mean is the best fixed decision in hindsight, which no policy can know in advance.
     """
-    return np.array([held_out.costs_of(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
+    return np.array([held_out.evaluate_policy(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
 
 
-def queue_price_tuned(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+def tune_queue_price(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
     """The queue price with the scenario's factors, which are tuned if it has none."""
-    tuned = with_queue_factors(scenario, profile, catalogue.decisions)
+    tuned = add_queue_factors(scenario, profile, catalogue.decisions)
     return QueuePrice(build_cost_model(profile, tuned, catalogue.decisions, catalogue.split), "queue-price-tuned")
 
 
-TUNED: dict[str, TunedFactory] = {"best-fixed": best_fixed, "queue-price-tuned": queue_price_tuned}
+TUNED: dict[str, TunedFactory] = {"best-fixed": find_best_fixed, "queue-price-tuned": tune_queue_price}
 """Name -> factory."""

@@ -15,11 +15,11 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import FIRST_SEED
-from drlctl.envs.cost.ranges import median_rate
-from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
+from drlctl.envs.cost.ranges import compute_median_rate
+from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import event_driven_features
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.simulation.supported import list_event_driven_features
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
@@ -33,10 +33,10 @@ PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25,
 def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> list[Any]:
     """One value of each row, such that no move in STEPS lowers `cost_of(*values)`.  `start`: the first index in each row."""
 
-    def values_at(point: tuple[int, ...]) -> list[Any]:
+    def get_values(point: tuple[int, ...]) -> list[Any]:
         return [row[index] for row, index in zip(rows, point, strict=True)]
 
-    cost_at = cache(lambda point: cost_of(*values_at(point)))
+    cost_at = cache(lambda point: cost_of(*get_values(point)))
     best = tuple(start)
     while True:
         before = best
@@ -44,74 +44,74 @@ def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any
             moved = [(*best[:axis], best[axis] + step, *best[axis + 1 :]) for step in STEPS if 0 <= best[axis] + step < len(row)]
             best = min([best, *moved], key=cost_at)
         if best == before:
-            return values_at(best)
+            return get_values(best)
 
 
 class TauTuner:
     """Tunes rules for the training job of a scenario.  The same arguments give the same rules."""
 
     def __init__(self, scenario: Scenario, profile: Profile, most_episodes: int = NUM_EPISODES) -> None:
-        num_episodes = min(most_episodes, NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
+        num_episodes = min(most_episodes, NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
         self._held_out = HeldOut(scenario, profile, None, num_episodes, first_seed=FIRST_SEED)
         job = self._held_out.cost_model.job
         assert job is not None, "rules for tau need a training job"
         self._job = job
         self._fit = scenario.fit
         self._workload = scenario.workload
-        self._episode_s = scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
-        self._median_bytes_per_s = median_rate(scenario.topology.uplink, profile.uplink, "uplink")
+        self._episode_s = scenario.workload.num_requests / compute_mean_rate_per_s(scenario.workload)
+        self._median_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
 
-    def fixed(self) -> TauControl:
+    def tune_fixed(self) -> TauControl:
         """The best of the job's taus."""
-        return TauControl(fixed_tau(self._fit, self._job.taus[self._best_row]))
+        return TauControl(make_fixed_tau(self._fit, self._job.taus[self._best_row]))
 
-    def adaptive(self) -> TauControl:
+    def tune_adaptive(self) -> TauControl:
         """The rule of Wang et al. with the best phi and budget.  The job ends when its budget is spent."""
 
-        def control(phi: float, budget_s: float) -> TauControl:
-            return TauControl(msgspec.structs.replace(adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
+        def make_control(phi: float, budget_s: float) -> TauControl:
+            return TauControl(msgspec.structs.replace(make_adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
 
         budgets_s = [self._episode_s * 2.0**power for power in range(-2, 7)]
-        return self._search(control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
+        return self._search(make_control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
 
-    def decreasing(self) -> TauControl:
+    def tune_decreasing(self) -> TauControl:
         """AdaComm with the best first tau and interval."""
         job = self._job
 
-        def control(first_tau: int, interval_s: float) -> TauControl:
-            return TauControl(decided_tau(self._fit, first_tau), DecreasingTau(job.taus, first_tau, job.initial_loss, interval_s))
+        def make_control(first_tau: int, interval_s: float) -> TauControl:
+            return TauControl(make_decided_tau(self._fit, first_tau), DecreasingTau(job.taus, first_tau, job.initial_loss, interval_s))
 
         intervals_s = [self._episode_s * 2.0**power for power in range(-4, 2)]
-        return self._search(control, [job.taus, intervals_s], [min(self._best_row + 1, len(job.taus) - 1), 3])
+        return self._search(make_control, [job.taus, intervals_s], [min(self._best_row + 1, len(job.taus) - 1), 3])
 
-    def threshold(self) -> TauControl:
+    def tune_threshold(self) -> TauControl:
         """The best four taus and two thresholds.  The search starts with the best fixed tau, which is also that of the first round."""
-        first = decided_tau(self._fit, self._job.taus[self._best_row])
+        first = make_decided_tau(self._fit, self._job.taus[self._best_row])
 
-        def control(*values: Any) -> TauControl:
+        def make_control(*values: Any) -> TauControl:
             return TauControl(first, ThresholdTau(values[:4], *values[4:]))
 
         load = self._workload
         slow_bytes_per_s = [self._median_bytes_per_s * 2.0**power for power in range(-3, 4)]
         busy_per_s = [load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share for share in (0, 0.15, 0.3, 0.5, 0.75)]
-        return self._search(control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_row] * 4, 3, 2])
+        return self._search(make_control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_row] * 4, 3, 2])
 
     @cached_property
     def _best_row(self) -> int:
-        costs = [self._cost(TauControl(fixed_tau(self._fit, tau))) for tau in self._job.taus]
+        costs = [self._simulate_cost(TauControl(make_fixed_tau(self._fit, tau))) for tau in self._job.taus]
         return costs.index(min(costs))
 
     def _search(self, control: Callable[..., TauControl], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> TauControl:
-        return control(*coordinate_search(lambda *values: self._cost(control(*values)), rows, start))
+        return control(*coordinate_search(lambda *values: self._simulate_cost(control(*values)), rows, start))
 
-    def _cost(self, control: TauControl) -> float:
-        return float(self._held_out.costs_of(QueuePrice(self._held_out.cost_model), tau=control).mean())
+    def _simulate_cost(self, control: TauControl) -> float:
+        return float(self._held_out.evaluate_policy(QueuePrice(self._held_out.cost_model), tau=control).mean())
 
 
 TUNED_TAUS: dict[str, Callable[[TauTuner], TauControl]] = {
-    "best fixed tau": TauTuner.fixed,
-    "adaptive tau": TauTuner.adaptive,
-    "decreasing tau": TauTuner.decreasing,
-    "threshold tau": TauTuner.threshold,
+    "best fixed tau": TauTuner.tune_fixed,
+    "adaptive tau": TauTuner.tune_adaptive,
+    "decreasing tau": TauTuner.tune_decreasing,
+    "threshold tau": TauTuner.tune_threshold,
 }
 """Name of a rule -> its tuning."""

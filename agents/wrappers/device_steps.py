@@ -71,7 +71,7 @@ class DeviceSteps(OffloadWrapper):
         raw = self._fleet.raw
         objective = self._fleet.cost_model.objective
         per_s = price_delay(objective.latency_per_s, objective.miss + objective.error, raw.deadline_s)
-        self._prices.append(per_s * self._price.of_others(raw, self._price.factors)[actions, self._envs])
+        self._prices.append(per_s * self._price.estimate_lost_s(raw, self._price.factors)[actions, self._envs])
         result = super().step(actions)
         ended = self._fleet.ended
         self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))

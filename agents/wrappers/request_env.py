@@ -29,7 +29,7 @@ class RequestEnv(OffloadWrapper):
     def __init__(self, env: VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]], cost_model: CostModel) -> None:
         super().__init__(env)
         space: Any = env.single_observation_space
-        self.single_observation_space = spaces.Dict(_for_requests(space.spaces)) if isinstance(space, spaces.Dict) else space
+        self.single_observation_space = spaces.Dict(_drop_tau_features(space.spaces)) if isinstance(space, spaces.Dict) else space
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
         vars(self.single_action_space)["meaning"] = vars(env.single_action_space).get("meaning")
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
@@ -42,7 +42,7 @@ class RequestEnv(OffloadWrapper):
             self.np_random = np.random.default_rng([seed, _SALT])
         drawn: Any = self.np_random.integers(2**32, size=self.num_envs).tolist()
         features, infos = super().reset(seed=drawn, options=options)
-        return _for_requests(features), infos
+        return _drop_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment."""
@@ -50,15 +50,15 @@ class RequestEnv(OffloadWrapper):
             actions = np.stack([actions, self._tau_rows], axis=1)
         features, rewards, terminated, truncated, infos = super().step(actions)
         if "final_obs" in infos:
-            infos["final_obs"] = _for_requests(infos["final_obs"])
-        return _for_requests(features), rewards - infos["job_reward"], terminated, truncated, infos
+            infos["final_obs"] = _drop_tau_features(infos["final_obs"])
+        return _drop_tau_features(features), rewards - infos["job_reward"], terminated, truncated, infos
 
     def action_masks(self) -> NDArray[np.bool_]:
         """The masks of valid decisions, [N, K]."""
         return cast(OffloadVectorEnv, self.unwrapped).features.mask
 
 
-def _for_requests(features: Any) -> Any:
+def _drop_tau_features(features: Any) -> Any:
     """Features or spaces without those of taus.  An array, which a view of the user makes, stays as it is."""
     if not isinstance(features, dict):
         return features

@@ -54,13 +54,13 @@ class TauEnv(OffloadWrapper):
         self._adviser = adviser
         self._rng = np.random.default_rng()
 
-    def job_row(self, name: str) -> NDArray[Any]:
+    def get_job_row(self, name: str) -> NDArray[Any]:
         """[N] one field of the job's state as the devices observe it now, by its name in JOB_ROWS."""
         assert self._offload.raw.job is not None
         row: NDArray[Any] = self._offload.raw.job[JOB_ROW[name]]
         return row
 
-    def advised_taus(self) -> NDArray[np.int64]:
+    def advise_taus(self) -> NDArray[np.int64]:
         """[N] the taus that the adviser would choose now."""
         return self._adviser.choose_taus(self._offload.raw)
 
@@ -70,14 +70,14 @@ class TauEnv(OffloadWrapper):
             self._rng = np.random.default_rng([seed, _SALT])
         drawn: Any = np.repeat(self._rng.integers(2**32, size=self.num_envs // GROUP_SIZE), GROUP_SIZE).tolist()
         features, infos = super().reset(seed=drawn, options=options)
-        return self._tau_features(features), infos
+        return self._select_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and apply the chosen values of tau."""
         features, rewards, terminated, truncated, infos = super().step(np.stack([self._choose(self._features), actions], axis=1))
         infos.pop("final_obs", None)  # it has other features
-        return self._tau_features(features), rewards, terminated, truncated, infos
+        return self._select_tau_features(features), rewards, terminated, truncated, infos
 
-    def _tau_features(self, features: FeatureDict) -> FeatureDict:
+    def _select_tau_features(self, features: FeatureDict) -> FeatureDict:
         self._features = Features(**features)
         return {"state": features["state"], "candidates": features["taus"], "mask": features["tau_mask"]}

@@ -95,15 +95,15 @@ class SB3VecEnv(VecEnv):
 
     def get_attr(self, attr_name: str, indices: VecEnvIndices = None) -> list[Any]:
         """The environment's attribute, once for each index."""
-        return [getattr(self._owner(attr_name), attr_name) for _ in self._get_indices(indices)]
+        return [getattr(self._find_owner(attr_name), attr_name) for _ in self._get_indices(indices)]
 
     def set_attr(self, attr_name: str, value: Any, indices: VecEnvIndices = None) -> None:
         """Set the environment's attribute, which all indices share."""
-        setattr(self._owner(attr_name), attr_name, value)
+        setattr(self._find_owner(attr_name), attr_name, value)
 
     def env_method(self, method_name: str, *method_args: Any, indices: VecEnvIndices = None, **method_kwargs: Any) -> list[Any]:
         """Call the environment's method once.  Each index gets its row of an array, and otherwise the whole result."""
-        result = getattr(self._owner(method_name), method_name)(*method_args, **method_kwargs)
+        result = getattr(self._find_owner(method_name), method_name)(*method_args, **method_kwargs)
         by_row = isinstance(result, np.ndarray) and len(result) == self.num_envs
         return [result[index] if by_row else result for index in self._get_indices(indices)]
 
@@ -111,7 +111,7 @@ class SB3VecEnv(VecEnv):
         """False: wrappers of single environments do not apply."""
         return [False for _ in self._get_indices(indices)]
 
-    def _owner(self, name: str) -> VectorEnv[Any, Any, Any]:
+    def _find_owner(self, name: str) -> VectorEnv[Any, Any, Any]:
         """The outermost environment that has this attribute; the innermost one if none has."""
         env = self.env
         while isinstance(env, VectorWrapper) and not hasattr(env, name):

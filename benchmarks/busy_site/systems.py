@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation
 from drlctl.controller.recorder import read_by_device
-from drlctl.site.folder import measured_dir
+from drlctl.site.folder import get_measured_dir
 from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
 
 PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
@@ -185,15 +185,17 @@ class DrlctlSystem:
         began_at_s = time.time()
         for name in devices:
             self._machines.wait_until(partial(self._has_reported, name, began_at_s), f"the reports of {name}")
-        return sum(map(len, read_by_device(measured_dir(self._folder), self._model, 10_000)))
+        return sum(map(len, read_by_device(get_measured_dir(self._folder), self._model, 10_000)))
 
     def _has_reported(self, device: str, since_s: float) -> bool:
         wait_for_answer(self._machines, make_url(PORTS[device], self._model))
-        return any(last.device == device and last.at_s > since_s for (last,) in read_by_device(measured_dir(self._folder), self._model, 1))
+        return any(
+            last.device == device and last.at_s > since_s for (last,) in read_by_device(get_measured_dir(self._folder), self._model, 1)
+        )
 
     def forget_requests(self) -> None:
         self._collect_reports()
-        shutil.rmtree(measured_dir(self._folder), ignore_errors=True)
+        shutil.rmtree(get_measured_dir(self._folder), ignore_errors=True)
 
     def predict(self) -> float | None:
         """The percent of the recorded requests that `drlctl evaluate --site` expects in time; None if they are too few."""

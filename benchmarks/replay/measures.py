@@ -28,16 +28,16 @@ class PaperMeasure(NamedTuple):
 
 
 def _mean(results: Results, column: str) -> float:
-    return float(np.average(results.known(column), weights=results.known("weight")))
+    return float(np.average(results.get_known(column), weights=results.get_known("weight")))
 
 
 def _median(results: Results, column: str) -> float:
-    return float(np.median(results.known(column)))
+    return float(np.median(results.get_known(column)))
 
 
 def _throughput_per_s(results: Results, _: Results) -> float:
     """Answers in a second after the first one, when the pipeline is full.  The latencies have a common beginning."""
-    answered_at_s = results.known("latency_s")
+    answered_at_s = results.get_known("latency_s")
     return (len(answered_at_s) - 1) / float(np.ptp(answered_at_s))
 
 
@@ -48,7 +48,7 @@ MEASURES = {
     "throughput_per_s": PaperMeasure("throughput", "{:.3f}/s", True, _throughput_per_s, is_saturated=True),
     "energy_joules": PaperMeasure("energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")),
     "median_energy_joules": PaperMeasure("median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")),
-    "missed": PaperMeasure("missed deadlines", "{:.0f}", False, lambda own, _: float(own.known("miss").sum())),
+    "missed": PaperMeasure("missed deadlines", "{:.0f}", False, lambda own, _: float(own.get_known("miss").sum())),
     "missed_share": PaperMeasure("missed deadlines", "{:.1%}", False, lambda own, _: _mean(own, "miss")),
     "accuracy": PaperMeasure("accuracy", "{:.1%}", True, lambda own, _: _mean(own, "right")),
     "sent_kb": PaperMeasure("sent", "{:.0f} kB", False, lambda own, _: _mean(own, "uplink_bytes") / 1e3),

@@ -17,16 +17,16 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.pairing import pair
-from drlctl.envs.scenario import changed
+from drlctl.envs.scenario import merge_tables
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.rollout import run_episode
-from drlctl.runtime.errors import InvalidConfig, InvalidDecision, unknown_name
+from drlctl.runtime.errors import InvalidConfig, InvalidDecision, describe_unknown_name
 from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import Decision, Observation
-from drlctl.runtime.profiling.profile import Profile, tier_stages
-from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.profile import Profile, list_tier_stages
+from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows
 from drlctl.runtime.progress import Progress
 
@@ -82,7 +82,7 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
     Raises InvalidTable for its tables, and InvalidConfig for its settings.
     """
     tables = [msgspec.structs.replace(table, file=str(folder.find(table.file))) for table in experiment.tables]
-    profile = profile_from_tables(tables)
+    profile = build_table_profile(tables)
     stage = _Stage(folder, experiment, profile)
     policies = tuple(dict.fromkeys((*experiment.policies, *more)))
     players = dict[str, Policy]()
@@ -168,7 +168,7 @@ class _Stage:
         self._experiment = experiment
         settings = folder.settings(experiment)
         if is_saturated:
-            settings = changed(settings, {"workload": AT_ONCE})
+            settings = merge_tables(settings, {"workload": AT_ONCE})
         workload = settings.get("workload", {})
         listed = experiment.deadlines_s if isinstance(experiment.deadlines_s, tuple) else tuple(folder.numbers(experiment.deadlines_s))
         self.deadlines_s = listed or ((workload["deadline_s"],) if "deadline_s" in workload else ())
@@ -181,7 +181,7 @@ class _Stage:
         requests = {"num_requests": self._num_requests // self._num_episodes, "deadline_s": NO_DEADLINE_S}
         objective = dict.fromkeys(("latency_per_s", "miss", "error", "energy_per_joule"), 0.0)
         objective |= settings.get("objective", {"latency_per_s": 1.0})
-        settings = changed(changed(exits, settings), {"objective": objective, "model": profile.model, "workload": requests})
+        settings = merge_tables(merge_tables(exits, settings), {"objective": objective, "model": profile.model, "workload": requests})
         self._system = EventSystem(*pair(folder.scenario(experiment, settings), profile))
         shown = {"deadline_s": float(np.median(self.deadlines_s))} if self.deadlines_s else {}
         self.cost_model = msgspec.structs.replace(self._system.cost_model, **shown)
@@ -215,7 +215,7 @@ class _Stage:
     def policy(self, name: str, factories: Mapping[str, HeuristicFactory], decisions: CostModel) -> Policy:
         """One of drlctl's policies, which chooses among `decisions`."""
         if name not in factories:
-            raise InvalidConfig(f"{self._experiment.name!r}: {unknown_name('policy', name, factories)}")
+            raise InvalidConfig(f"{self._experiment.name!r}: {describe_unknown_name('policy', name, factories)}")
         policy = factories[name](decisions, decisions)
         return _WithDeadlines(policy, self.deadlines_s, decisions) if self.deadlines_s else policy
 
@@ -275,7 +275,7 @@ class _Stage:
         profile = self._system.profile
         parts = [
             (tier, profile.table_cuts[start] + 1, profile.table_cuts[stop])
-            for tier, start, stop in tier_stages(decision.cuts, profile.end(decision))
+            for tier, start, stop in list_tier_stages(decision.cuts, profile.end(decision))
         ]
         blocks = [f"{tier} {first}-{last}" for tier, first, last in parts if first <= last]
         variant = [f"variant {decision.variant}"] if len(profile.variants) > 1 else []

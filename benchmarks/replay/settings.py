@@ -8,9 +8,9 @@ from typing import Annotated, Any
 import msgspec
 
 from benchmarks.replay.measures import MEASURES
-from drlctl.envs.scenario import Scenario, changed
+from drlctl.envs.scenario import Scenario, merge_tables
 from drlctl.runtime.config import decode_config, load_toml, locate_files
-from drlctl.runtime.errors import InvalidConfig, InvalidTable, unknown_name
+from drlctl.runtime.errors import InvalidConfig, InvalidTable, describe_unknown_name
 from drlctl.runtime.profiling.tables.cells import read_rows
 from drlctl.runtime.profiling.tables.config import TableConfig
 
@@ -92,12 +92,12 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if len(set(names)) < len(names):
             raise ValueError(f"the rows of {self.name!r} need different names, got {names}")
         if self.as_accurate_as and self.as_accurate_as not in names:
-            raise ValueError(f"as_accurate_as of {self.name!r}: {unknown_name('row', self.as_accurate_as, names)}")
+            raise ValueError(f"as_accurate_as of {self.name!r}: {describe_unknown_name('row', self.as_accurate_as, names)}")
         if sum(row.own for row in self.rows) != 1:
             raise ValueError(f"one row of {self.name!r} must have own = true, the paper's own method")
         for name in (*self.compare, *(name for row in self.rows for name in row.published)):
             if name not in MEASURES:
-                raise ValueError(unknown_name("measure", name, MEASURES))
+                raise ValueError(describe_unknown_name("measure", name, MEASURES))
         for row in self.rows:
             if row.decision is not None and row.policy:
                 raise ValueError(f"row {row.name!r} has a decision and a policy; remove one of them")
@@ -145,12 +145,14 @@ class Folder(msgspec.Struct, frozen=True):
 
     def settings(self, experiment: Experiment) -> dict[str, Any]:
         """The keys of an experiment's scenario, with numbers in place of columns.  Raises InvalidTable for a number from a table."""
-        filled: dict[str, Any] = self._fill(changed(self.replay.scenario, experiment.scenario), f"{self.name}, {experiment.name}: scenario")
+        filled: dict[str, Any] = self._fill(
+            merge_tables(self.replay.scenario, experiment.scenario), f"{self.name}, {experiment.name}: scenario"
+        )
         return filled
 
     def scenario(self, experiment: Experiment, settings: dict[str, Any]) -> Scenario:
         """A scenario with these keys, by default without hedging.  Raises InvalidConfig with the wrong key."""
-        named = changed({"name": self.name, "topology": {"hedge": False}}, settings)
+        named = merge_tables({"name": self.name, "topology": {"hedge": False}}, settings)
         return locate_files(decode_config(named, Scenario, f"{self.path / FILE_NAME}, scenario of {experiment.name!r}"), self.path)
 
     def _fill(self, value: Any, place: str) -> Any:
@@ -172,7 +174,7 @@ def load_replay(name_or_path: str | Path, tables: Path | None = None) -> Folder:
     name = str(name_or_path)
     path = SHIPPED / name if name in shipped_replays() else Path(name)
     if not (path / FILE_NAME).is_file():
-        raise InvalidConfig(f"{unknown_name('replay', name, shipped_replays())}; or give a folder with a file {FILE_NAME}")
+        raise InvalidConfig(f"{describe_unknown_name('replay', name, shipped_replays())}; or give a folder with a file {FILE_NAME}")
     return Folder(path.absolute().name, decode_config(load_toml(path / FILE_NAME), Replay, str(path / FILE_NAME)), path, tables)
 
 

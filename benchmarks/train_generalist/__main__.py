@@ -27,11 +27,11 @@ from benchmarks.train_generalist.mixed_env import GROUP_SIZE, MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.agents.learned.network import ScoringNetwork
-from drlctl.agents.training.algorithms import fit_inputs, make_ppo, scorer_of
+from drlctl.agents.training.algorithms import fit_inputs, get_scorer, make_ppo
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
-from drlctl.agents.training.eval_callback import network_chooser
+from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards, VectorStep
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -39,7 +39,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, STATE_FIELDS, USUAL_COST, Encoder, Features
 from drlctl.envs.features.view import AllFeatures
-from drlctl.envs.make import shipped_profile, shipped_profiles
+from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
 from drlctl.envs.objective import price_miss
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict
@@ -96,10 +96,10 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged
             continue
         if len(world.decisions) > 1:
             held_out = HeldOut(*world, NUM_EPISODES)
-            held_out.encoder = Encoder(untuned(held_out.cost_model))
-            rule_cost = float(held_out.costs_of(QueuePrice(held_out.encoder.cost_model)).mean())
+            held_out.encoder = Encoder(remove_tuning(held_out.cost_model))
+            rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.encoder.cost_model)).mean())
             if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s) and (
-                seed % 3 == 0 or abs(held_out.costs_of(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
+                seed % 3 == 0 or abs(held_out.evaluate_policy(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
             ):
                 yield Judged(world, held_out, rule_cost)
 
@@ -129,7 +129,7 @@ class FleetRewards(ShapedRewards):
     def step(self, actions: np.ndarray) -> VectorStep:
         price = 0.0
         if self._share:
-            own, with_queues = self._predictor.with_prices(self._predictor.run(self._world.raw))
+            own, with_queues = self._predictor.add_prices(self._predictor.run(self._world.raw))
             price = self._share * (with_queues - own)[actions, np.arange(self.num_envs)]
         features, rewards, terminated, truncated, info = super().step(actions)
         return features, rewards - np.minimum(price, self._predictor.price_of_miss), terminated, truncated, info
@@ -139,7 +139,7 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
     env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
-    env.encoder = Encoder(untuned(env.cost_model))
+    env.encoder = Encoder(remove_tuning(env.cost_model))
     scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
     return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)
 
@@ -180,9 +180,9 @@ class KeepBest(BaseCallback):
         self._evaluate()
 
     def _evaluate(self) -> None:
-        scorer = scorer_of(self.model)
+        scorer = get_scorer(self.model)
         arrays = scorer.arrays()
-        choose = network_chooser(ScoringNetwork(scorer.shape, arrays))
+        choose = make_network_chooser(ScoringNetwork(scorer.shape, arrays))
         changes = np.array([each.held_out.costs(choose).mean() / each.rule_cost - 1 for each in self._judged])
         minutes = (time.perf_counter() - self._started_at_s) / 60
         log.info(
@@ -203,7 +203,7 @@ def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds:
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed, PairedPPO)
     fit_inputs(agent)
-    scorer_of(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
+    get_scorer(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
     return agent
@@ -220,7 +220,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
-    profiles = [*map(shipped_profile, shipped_profiles()), *map(load_profile, given.profile)]
+    profiles = [*map(load_shipped_profile, list_shipped_profiles()), *map(load_profile, given.profile)]
     train_generalist(profiles, num_steps=given.steps, num_worlds=given.worlds, num_judged=given.judged, seed=given.seed, path=given.out)
 
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.selection import is_plain
 from drlctl.envs.cost.catalogue import build_catalogue
-from drlctl.envs.cost.model import allowed_decisions, build_cost_model
+from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
 from drlctl.envs.objective import Objective
 from drlctl.envs.pairing import Pair, pair
 from drlctl.envs.scenario import Scenario
@@ -48,7 +48,7 @@ def draw_world(profile: Profile, rng: np.random.Generator) -> World:
     A third of the worlds have one variant and one exit, as most published tables do.  A third have no cloud.
     """
     scenario, changed = _draw_scenario(profile, rng)
-    decisions: Sequence[Decision] = allowed_decisions(changed, scenario)
+    decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
     if rng.random() < 1 / 3:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
     if rng.random() < 1 / 3:

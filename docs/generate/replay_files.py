@@ -16,7 +16,7 @@ from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
-`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) shows a complete one.
+`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) has an example.
 An unknown key is an error, and the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {

@@ -11,8 +11,8 @@ import msgspec
 from msgspec import inspect
 
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
-from drlctl.envs.scenario import Scenario, Techniques, shipped_scenarios
-from drlctl.runtime.config import range_text
+from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios
+from drlctl.runtime.config import format_range
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.spec.zoo import ZOO
@@ -23,7 +23,7 @@ from drlctl.runtime.transport.codecs import CODECS
 
 INTRODUCTION = f"""\
 A scenario is a TOML file that describes one problem: machines, links, requests, model and cost. Commands accept the path of such a file,
-or the name of a shipped one: {", ".join(f"`{name}`" for name in shipped_scenarios())}. Only `name` is required. An unknown key or a
+or the name of a shipped one: {", ".join(f"`{name}`" for name in list_shipped_scenarios())}. Only `name` is required. An unknown key or a
 value that is not allowed is an error, and the message names the key. Relative paths count from the folder of the file.
 
 `s` is seconds, `W` watts, `1/s` a rate per second. Costs have no unit."""
@@ -194,9 +194,9 @@ def _allowed(kind: inspect.Type) -> str:
         case inspect.BoolType():
             return "`true`, `false`"
         case inspect.IntType():
-            return f"integer {range_text(kind)}".rstrip()
+            return f"integer {format_range(kind)}".rstrip()
         case inspect.FloatType():
-            return f"number {range_text(kind)}".rstrip()
+            return f"number {format_range(kind)}".rstrip()
         case inspect.VarTupleType(item_type=item):
             return f"array of {_allowed(item)}"
         case inspect.TupleType(item_types=types):

@@ -12,12 +12,12 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
-from drlctl.runtime.inference.answers import class_probabilities
+from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import Outcome, Status
 from drlctl.runtime.messages.common import WantsObjects
-from drlctl.runtime.placement import placement
+from drlctl.runtime.placement import describe_placement
 
 NUM_CLASSES = 5
 """Number of classes in an answer."""
@@ -128,14 +128,14 @@ def read_answer(
         answer = Answer(
             answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
-            classes=_most_likely(outputs, manifest) if is_read else (),
-            objects=_objects(outputs, manifest, sent, has_objects) if is_read else (),
-            tensors={} if has_objects else _by_name(outputs, manifest),
+            classes=_list_most_likely(outputs, manifest) if is_read else (),
+            objects=_read_objects(outputs, manifest, sent, has_objects) if is_read else (),
+            tensors={} if has_objects else _name_outputs(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,
-            answered_by=_answered_by(outcome, manifest),
+            answered_by=_name_answering_model(outcome, manifest),
             version=manifest.version,
-            computed_on=_computed_on(outcome, manifest),
+            computed_on=_describe_tiers(outcome, manifest),
             emulated=emulated,
             outcome=outcome,
         )
@@ -146,7 +146,7 @@ def read_answer(
     return answer
 
 
-def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
+def _name_answering_model(outcome: Outcome, manifest: Manifest) -> str:
     if outcome.exit is None:
         return ""
     if manifest.models:
@@ -154,18 +154,20 @@ def _answered_by(outcome: Outcome, manifest: Manifest) -> str:
     return manifest.model
 
 
-def _computed_on(outcome: Outcome, manifest: Manifest) -> str:
+def _describe_tiers(outcome: Outcome, manifest: Manifest) -> str:
     """The tiers that computed the answer, as text.  The tiers after an early exit are left out."""
     if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
         return ""
     end = manifest.exit_ends[outcome.exit]
     p, q = outcome.decision.cuts
-    return placement(msgspec.structs.replace(outcome.decision, cuts=(min(p, end), min(q, end)), exit=outcome.exit), manifest.exit_ends)
+    return describe_placement(
+        msgspec.structs.replace(outcome.decision, cuts=(min(p, end), min(q, end)), exit=outcome.exit), manifest.exit_ends
+    )
 
 
-def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
+def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
     """The classes or labels of an answer, the most likely first."""
-    shares = class_probabilities(manifest, outputs)
+    shares = read_class_probabilities(manifest, outputs)
     if shares is None:
         return ()
     if manifest.answer == LABELS:
@@ -175,7 +177,9 @@ def _most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[Cla
     return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
 
 
-def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: WantsObjects) -> tuple[FoundObject, ...]:
+def _read_objects(
+    outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: WantsObjects
+) -> tuple[FoundObject, ...]:
     """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
     picture = sent.tensors[0]
     if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
@@ -195,6 +199,6 @@ def _objects(outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInp
     return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())
 
 
-def _by_name(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
+def _name_outputs(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
     texts = {own.name for own in manifest.own_outputs if own.dtype == TEXT}
     return {name: to_texts(tensor) if name in texts else tensor for name, tensor in zip(manifest.output_names, outputs, strict=False)}

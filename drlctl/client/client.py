@@ -18,7 +18,7 @@ import numpy as np
 
 from drlctl.client.answers import Answer
 from drlctl.client.request_inputs import Data, takes_drawing
-from drlctl.client.submitter import RequestOptions, ServedModel, Submitter, check_version, checked
+from drlctl.client.submitter import RequestOptions, ServedModel, Submitter, check_options, check_version
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
@@ -62,7 +62,7 @@ class Client:
         Raises InvalidInput for data or options that do not fit, DeadlineMissed, Overloaded, RequestFailed for other requests without
         an answer, and PeerLost if the device is not reached.
         """
-        return self._begin(data, checked(options))()
+        return self._begin(data, check_options(options))()
 
     def infer_batch(self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]) -> list[Answer]:
         """Send a request for each item of a list, or each row of an array, and return the answers in their order.
@@ -70,10 +70,10 @@ class Client:
         `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
         An item is read only when its turn comes.  Raises the first error of `infer`, and then sends no more.
         """
-        options = checked(options)
+        options = check_options(options)
         answers = []
         under_way: deque[Callable[[], Answer]] = deque()
-        for data in _items(batch, in_flight):
+        for data in _iterate_items(batch, in_flight):
             under_way.append(self._begin(data, options))
             if len(under_way) == in_flight:
                 answers.append(under_way.popleft()())
@@ -104,10 +104,10 @@ class Client:
         """
         if not rate_per_s > 0:
             raise InvalidInput(f"the rate of requests must be positive, got {rate_per_s}")
-        options = checked(options)
+        options = check_options(options)
         model = self._submitter.model(options).result()
         options |= {"deadline_s": options.get("deadline_s") or model.deadline_s, "fresh": True}
-        request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
+        request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
         ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
         due_s = time.perf_counter()
         num_sent = num_ended = num_repeats = 0
@@ -130,7 +130,7 @@ class Client:
                     yield reply.result()[0]
             if (asking := self._submitter.model(options)).done() and asking.result() is not model:
                 model = asking.result()
-                request = self._submitter.prepare(data, options, model, 0.0).without_outputs()
+                request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
 
     def close(self) -> None:
         """Close the connection.  Requests that are under way raise PeerLost."""
@@ -156,11 +156,11 @@ class AsyncClient:
 
     async def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """The manifest of one of the device's models, by default its first.  Arguments and errors are those of `Client.describe`."""
-        manifest = (await self._model({"model": model, "version": version}, fresh=fresh)).manifest
+        manifest = (await self._fetch_model({"model": model, "version": version}, fresh=fresh)).manifest
         check_version(manifest, version)
         return manifest
 
-    async def _model(self, options: RequestOptions, *, fresh: bool = False) -> ServedModel:
+    async def _fetch_model(self, options: RequestOptions, *, fresh: bool = False) -> ServedModel:
         asking = self._submitter.model(options, fresh=fresh)
         if asking.done():
             return asking.result()
@@ -171,17 +171,17 @@ class AsyncClient:
 
         Do not change the data until it returns.  If it is cancelled, the nodes still finish the request.
         """
-        wait = await self._begin(data, checked(options))
+        wait = await self._begin(data, check_options(options))
         return await wait()
 
     async def infer_batch(
         self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
         """Send a request for each item, and return the answers in order.  Arguments and errors are those of `Client.infer_batch`."""
-        options = checked(options)
+        options = check_options(options)
         answers = []
         under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
-        for data in _items(batch, in_flight):
+        for data in _iterate_items(batch, in_flight):
             under_way.append(await self._begin(data, options))
             if len(under_way) == in_flight:
                 answers.append(await under_way.popleft()())
@@ -189,7 +189,7 @@ class AsyncClient:
 
     async def _begin(self, data: Data, options: RequestOptions, began_at_s: float | None = None) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
-        model = await self._model(options)
+        model = await self._fetch_model(options)
         preparing = partial(self._submitter.prepare, data, options, model, began_at_s or time.perf_counter())
         is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
         first = preparing() if is_quick else await asyncio.to_thread(preparing)
@@ -241,7 +241,7 @@ def _is_refused(reply: Reply) -> bool:
     return reply[0].status == "bad_input"
 
 
-def _items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
+def _iterate_items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
     """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
     is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
     if isinstance(batch, np.ndarray):

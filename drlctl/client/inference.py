@@ -29,7 +29,7 @@ def parse_decision(text: str, manifest: Manifest) -> Decision:
     return decision
 
 
-def served_model(status: StatusReport, address: str) -> str:
+def get_served_model(status: StatusReport, address: str) -> str:
     """The first model of the device at `address`.  Raises InvalidInput for another node, UnknownModel for a device without models."""
     if status.tier != "device":
         raise InvalidInput(f"requests are sent to a device, but {address} is {status.name!r}, a node of the {status.tier}")
@@ -38,7 +38,7 @@ def served_model(status: StatusReport, address: str) -> str:
     return status.models[0]
 
 
-def latency_steps(outcome: Outcome) -> list[tuple[str, float]]:
+def list_latency_steps(outcome: Outcome) -> list[tuple[str, float]]:
     """(name, seconds) of each step of the breakdown that took time, in order."""
     breakdown = outcome.breakdown
     rows = [("client", breakdown.client_s), ("preprocess", breakdown.preprocess_s), ("decision", breakdown.decision_s)]

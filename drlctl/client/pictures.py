@@ -33,7 +33,7 @@ def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.nd
     if _border_is_bright(np.asarray(grey)):
         grey = ImageOps.invert(grey)
     height, width = spec.shape[2:]
-    fitted = ImageOps.pad(grey.crop(_ink_box(np.asarray(grey))), (width, height), Image.Resampling.BILINEAR, color=0)
+    fitted = ImageOps.pad(grey.crop(_find_ink_box(np.asarray(grey))), (width, height), Image.Resampling.BILINEAR, color=0)
     smooth = fitted.filter(ImageFilter.GaussianBlur(SMOOTH_FRACTION * min(width, height)))
     return np.asarray(smooth)[None, None].copy()
 
@@ -43,7 +43,7 @@ def _border_is_bright(grey: np.ndarray) -> bool:
     return bool(border.mean() > 127)
 
 
-def _ink_box(grey: np.ndarray) -> tuple[int, int, int, int]:
+def _find_ink_box(grey: np.ndarray) -> tuple[int, int, int, int]:
     """(left, top, right, bottom) around the ink; the whole picture if there is none."""
     rows, columns = np.nonzero(grey > INK_FRACTION * max(int(grey.max()), 1))
     if len(rows) == 0:

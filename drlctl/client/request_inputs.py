@@ -15,9 +15,9 @@ from drlctl.client.pictures import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.models.datasets.arrays import by_example, has_dtype, in_order, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
-from drlctl.runtime.pictures import MAX_PIXELS, channels_first, convert_picture, read_file, read_header
+from drlctl.runtime.pictures import MAX_PIXELS, convert_picture, put_channels_first, read_file, read_header
 
 Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
 """The input of one request.  docs/deploy/ask-from-python.md has all kinds."""
@@ -59,7 +59,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         by_name = {str(name): tensor for name, tensor in data.items()}
     else:
         by_name = {"input": data}
-    given = in_order(by_name, manifest.input_names, "the request")
+    given = order_inputs(by_name, manifest.input_names, "the request")
     first = _as_array(given[0])
     if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
         if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
@@ -70,7 +70,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
             return _from_image(_to_image(first, bgr), manifest, is_drawing)
     if bgr:
         raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
-    return RequestInput([_fitted(*each, manifest) for each in zip(given, _types(manifest, first), strict=True)])
+    return RequestInput([_fit_tensor(*each, manifest) for each in zip(given, _choose_types(manifest, first), strict=True)])
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
@@ -92,7 +92,7 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
             return RequestInput([load_drawing(path, manifest.input)])
         return _from_picture_file(read_file(path), manifest)
     found = read_arrays(path, manifest.input_names)
-    columns = by_example(found, _types(manifest, next(iter(found.inputs.values()))), path)
+    columns = split_by_example(found, _choose_types(manifest, next(iter(found.inputs.values()))), path)
     count = len(columns[0])
     if not 0 <= index < count:
         raise InvalidInput(f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}")
@@ -132,7 +132,7 @@ def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
     """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
     width, height, is_animated = read_header(content.data)
     frames = ("the model saw only the first of the file's frames",) if is_animated else ()
-    return RequestInput([content], (width, height), (*_crop_notes(manifest, width, height), *frames))
+    return RequestInput([content], (width, height), (*_describe_crop(manifest, width, height), *frames))
 
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
@@ -141,17 +141,17 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
     if is_drawing:
         return RequestInput([load_drawing(image, manifest.input)])
     upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
-    pixels = np.ascontiguousarray(channels_first(manifest.frame.fit(upright)))[None]
-    return RequestInput([pixels], upright.size, _crop_notes(manifest, *upright.size))
+    pixels = np.ascontiguousarray(put_channels_first(manifest.frame.fit(upright)))[None]
+    return RequestInput([pixels], upright.size, _describe_crop(manifest, *upright.size))
 
 
 def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
     """The input for a colour frame, uint8 [H, W, 3].  It is resized without copies at its full size."""
-    pixels = channels_first(manifest.frame.fit(frame))
+    pixels = put_channels_first(manifest.frame.fit(frame))
     if bgr:
         pixels = pixels[::-1]
     height, width = frame.shape[:2]
-    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _crop_notes(manifest, width, height))
+    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _describe_crop(manifest, width, height))
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
@@ -169,8 +169,8 @@ def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
     return Image.merge(image.mode, (red, green, blue, *alpha))
 
 
-def _crop_notes(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
-    share = manifest.frame.seen_share(width, height)
+def _describe_crop(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
+    share = manifest.frame.compute_seen_share(width, height)
     if share < 0.995:
         return (f"the model saw only the centre, {share:.0%} of the picture",)
     return ()
@@ -178,14 +178,14 @@ def _crop_notes(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
 
 def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the arrays") -> None:
     if manifest.pictures is None:
-        expected = ", ".join(f"{own.name} {own}" for own in _types(manifest, np.empty(0)))
+        expected = ", ".join(f"{own.name} {own}" for own in _choose_types(manifest, np.empty(0)))
         raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}")
 
 
 # ---------------------------------------------------------------- arrays
 
 
-def _types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
+def _choose_types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
     """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
     are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
     if manifest.own_inputs and not are_pixels:
@@ -207,11 +207,11 @@ def _as_array(data: Any) -> np.ndarray:
     return array
 
 
-def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
+def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
     tensor = _as_array(data)
     may_be_pixels = hasattr(data, "dtype") or manifest.pictures is not None
-    fitted = _with_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
+    fitted = _convert_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
         if manifest.pictures is None:
             hint = ""
@@ -221,7 +221,7 @@ def _fitted(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     return to_message(fitted)
 
 
-def _with_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
+def _convert_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
     """A copy.  Floats get the input's precision, and integers its width if they fit.
 
     Integers that `may_be_pixels` do not become floats, because the model would get them without its normalisation.

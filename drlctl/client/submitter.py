@@ -16,11 +16,11 @@ import msgspec
 import numpy as np
 
 from drlctl.client.answers import Answer, read_answer
-from drlctl.client.inference import parse_decision, served_model
+from drlctl.client.inference import get_served_model, parse_decision
 from drlctl.client.request_inputs import Data, RequestInput, to_input
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.transport.local_link import LocalLink
@@ -99,7 +99,7 @@ class PreparedRequest(NamedTuple):
     began_at_s: float
     """Start of its deadline, by `perf_counter`."""
 
-    def without_outputs(self) -> PreparedRequest:
+    def omit_outputs(self) -> PreparedRequest:
         """The same request, but the device does not send the model's outputs back."""
         return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
 
@@ -108,10 +108,10 @@ class PreparedRequest(NamedTuple):
         return read_answer(*reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects)
 
 
-def checked(options: RequestOptions) -> RequestOptions:
+def check_options(options: RequestOptions) -> RequestOptions:
     """The options with Python's own types.  Raises InvalidInput for an unknown name, or a wrong type or range."""
     if unknown := options.keys() - RequestOptions.__optional_keys__:
-        raise InvalidInput(unknown_name("option", min(unknown), RequestOptions.__annotations__))
+        raise InvalidInput(describe_unknown_name("option", min(unknown), RequestOptions.__annotations__))
     plain = {name: value.item() if isinstance(value, np.generic) else value for name, value in options.items()}
     try:
         return msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=RequestOptions)
@@ -187,10 +187,10 @@ class Submitter:
         if version := options.get("version"):
             named = self._versions.get(version)
             if named is not None and named.manifest.model == known.manifest.model:
-                return _done(named)
+                return _wrap_in_future(named)
         if (fresh or version) and self._may_ask_again:
             return self._ask_aside(name)
-        return _done(known)
+        return _wrap_in_future(known)
 
     @property
     def _may_ask_again(self) -> bool:
@@ -228,7 +228,7 @@ class Submitter:
         if (known := self._versions.get(outcome.next_version)) is None:
             return self._ask_aside(name)
         self._models[name] = known
-        return _done(known)
+        return _wrap_in_future(known)
 
     def _follow_deadline(self, deadline_s: float) -> None:
         for known in (self._models, self._versions):
@@ -285,9 +285,9 @@ class Submitter:
         address = self._locate()
         with Context(self._keys) as context, Session(context, address) as session:
             status = session.status()
-            first = served_model(status, address)
+            first = get_served_model(status, address)
             if name and name not in status.models:
-                raise UnknownModel(f"{address}: {unknown_name('model', name, status.models)}")
+                raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
             manifest = fetch_manifest(session, name or first)
         return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, num_breaks)
 
@@ -309,7 +309,7 @@ def check_version(manifest: Manifest, version: str) -> None:
         raise UnknownModel(f"the device has only version {manifest.version} of {manifest.model}")
 
 
-def _done(model: ServedModel) -> Future[ServedModel]:
+def _wrap_in_future(model: ServedModel) -> Future[ServedModel]:
     future: Future[ServedModel] = Future()
     future.set_result(model)
     return future

@@ -33,7 +33,7 @@ def command(
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report
-    from drlctl.experiments.studies.policies.verdict import verdict_blocks
+    from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
     from drlctl.runtime.extras import require
     from drlctl.runtime.host.platforms import require_posix
 
@@ -49,7 +49,7 @@ def command(
     if as_json:
         print_json(result)
     else:
-        print_report(Report("", [Section("", [*verdict_blocks(result.summary, result.live, chosen.goals.in_time), Text(lines)])]))
+        print_report(Report("", [Section("", [*make_verdict_blocks(result.summary, result.live, chosen.goals.in_time), Text(lines)])]))
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

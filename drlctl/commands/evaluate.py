@@ -113,34 +113,34 @@ def command(
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
     from drlctl.envs.scenario import load_scenario
-    from drlctl.envs.simulation.supported import left_out_notice, not_modelled
+    from drlctl.envs.simulation.supported import describe_unmodelled, list_unmodelled
     from drlctl.runtime.extras import require
-    from drlctl.workflows.comparison.evaluation import evaluate_live, with_evaluation
-    from drlctl.workflows.comparison.policies import bundled_model
-    from drlctl.workflows.comparison.simulation import evaluate_simulated, simulated_pair
+    from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation
+    from drlctl.workflows.comparison.policies import read_bundled_model
+    from drlctl.workflows.comparison.simulation import evaluate_simulated, require_pair
     from drlctl.workflows.profiles.profiling import ensure_pair
 
     if ray:
         require("ray")
     first_bundle = bundles[0] if bundles else None
-    model = model or bundled_model(first_bundle)
+    model = model or read_bundled_model(first_bundle)
     if site:
         from drlctl.workflows.comparison.on_site import choose_seeds, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
-        world = with_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
+        world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
         with ProgressLine() as progress:
             progress("tuning the rules", 0.0)
             plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)
             run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
-            folder, summary = run(plan, episodes or world.episodes_like(NUM_EPISODES), out, name, ray, progress)
+            folder, summary = run(plan, episodes or world.scale_episodes(NUM_EPISODES), out, name, ray, progress)
         show_run(folder, wide=wide, as_json=as_json)
         _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
-    chosen = [with_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
+    chosen = [override_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
     if not simulated:
-        note(*left_out_notice(not_modelled(chosen[0])))
+        note(*describe_unmodelled(list_unmodelled(chosen[0])))
         pair = ensure_pair(chosen[0], model, profile)
         with ProgressLine() as progress:
             folder, summary = evaluate_live(
@@ -157,14 +157,14 @@ def command(
 
     shared = out / name if name is not None and len(chosen) > 1 else None
     summaries = []
-    for pair in [simulated_pair(each, model, profile) for each in chosen]:
+    for pair in [require_pair(each, model, profile) for each in chosen]:
         with ProgressLine() as progress:
             folder, summary = evaluate_simulated(
                 *pair,
                 bundles=bundles,
                 names=names,
                 reference=reference,
-                num_episodes=episodes or pair.scenario.episodes_like(NUM_EPISODES),
+                num_episodes=episodes or pair.scenario.scale_episodes(NUM_EPISODES),
                 root=shared or out,
                 name=None if shared else name,
                 ray=ray,
@@ -186,9 +186,9 @@ def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool
     """Print the table of several scenarios, and write it into their `shared` folder."""
     from drlctl.experiments.output.report import Report, Section
     from drlctl.experiments.output.tables import write_tables
-    from drlctl.experiments.studies.policies.tables import scenarios_grid
+    from drlctl.experiments.studies.policies.tables import make_scenarios_grid
 
-    report = Report("", [Section("", [scenarios_grid(summaries)] if len(summaries) > 1 else [])])
+    report = Report("", [Section("", [make_scenarios_grid(summaries)] if len(summaries) > 1 else [])])
     if shared is not None:
         write_tables(report, shared)
     show(summaries, report, wide=wide, as_json=as_json)

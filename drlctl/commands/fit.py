@@ -17,8 +17,8 @@ from drlctl.commands.fit_options import (
     as_settings,
     load_job_scenario,
     load_site_job,
-    model_defaults,
-    model_settings,
+    make_model_defaults,
+    make_model_settings,
     refuse_between,
 )
 from drlctl.commands.options import (
@@ -113,23 +113,23 @@ def command(
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
-    from drlctl.site.folder import site_dir
+    from drlctl.site.folder import find_site_dir
     from drlctl.site.members import has_members
-    from drlctl.site.releases import site_key
+    from drlctl.site.releases import read_site_key
     from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
     refuse_between(given, settings or ())
     if release and not build:
         raise typer.BadParameter("it needs a new version; leave out --no-build", param_hint="--release")
-    site = site or site_dir()
+    site = site or find_site_dir()
     if release:
-        site_key(site)  # fails before the training
+        read_site_key(site)  # fails before the training
     is_on_site = not (scenario or clients) and bool(model or ON_MACHINES & given or has_members(site))
     names = read_classes(classes) if classes is not None else ()
     options = [
         *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_on_site else data, seed=seed),
-        *model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
+        *make_model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
         *(settings or ()),
     ]
     on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
@@ -139,12 +139,12 @@ def command(
     elif is_on_site:
         site = machines.locate_site(site)
         chosen = load_site_job(site, options, data)
-        found = machines.of_site(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
+        found = machines.select_machines(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
         start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)
     else:
         if model and not scenario:
             scenario = "local"
-            options = [*model_defaults(options), *options]
+            options = [*make_model_defaults(options), *options]
         chosen = load_job_scenario(scenario or "calm", options)
         if release and not chosen.fit.model:
             raise typer.BadParameter("it needs --model", param_hint="--release")
@@ -181,8 +181,8 @@ def run_and_show(
     `build`: make and return the new version, if the run has trained a model.
     """
     from drlctl.experiments.results.runs import RunFolder
-    from drlctl.experiments.studies.fit.report import fit_report
-    from drlctl.workflows.jobs.fitting import how_to_go_on
+    from drlctl.experiments.studies.fit.report import make_fit_report
+    from drlctl.workflows.jobs.fitting import explain_resuming
     from drlctl.workflows.jobs.new_version import make_version
 
     unfinished: list[FitRun] = []
@@ -192,8 +192,8 @@ def run_and_show(
     except BaseException:
         for ended_early in unfinished:
             if ended_early.jobs:
-                show(ended_early, fit_report(ended_early, {}), wide=wide, as_json=as_json)
-            note(how_to_go_on(ended_early))
+                show(ended_early, make_fit_report(ended_early, {}), wide=wide, as_json=as_json)
+            note(explain_resuming(ended_early))
         raise
     folder = RunFolder(Path(run.folder))
     try:

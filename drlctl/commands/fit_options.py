@@ -72,7 +72,7 @@ def as_settings(
     return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value is not None]
 
 
-def model_settings(
+def make_model_settings(
     *, model: str, head: bool, classes: Sequence[str], epochs: int | None, freeze: int | None, learning_rate: float | None
 ) -> list[str]:
     """The options about a model and its optimiser as the `--set` settings that they stand for."""
@@ -88,13 +88,13 @@ def model_settings(
     return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value]
 
 
-def model_defaults(settings: Sequence[str]) -> list[str]:
+def make_model_defaults(settings: Sequence[str]) -> list[str]:
     """Default settings for --model without a scenario: AdamW and one epoch per round, unless `settings` conflict with that."""
     values = {key.strip(): value.strip('" ') for key, _, value in (setting.partition("=") for setting in settings)}
     needs_sgd = values.get("fit.tau.rule") == "adaptive" or "fit.local.momentum" in values
     optimiser = values.get("fit.local.optimiser", "sgd" if needs_sgd else "adamw")
     is_averaged = values.get("fit.architecture", "federated") in {"federated", "hierarchical"}
-    counts_epochs = is_averaged and not keys_below(settings, ("fit.tau", "fit.stragglers"))
+    counts_epochs = is_averaged and not find_keys_below(settings, ("fit.tau", "fit.stragglers"))
     rate = LEARNING_RATES.get(optimiser, LEARNING_RATES["sgd"])
     return [f"fit.local.optimiser={optimiser}", f"fit.local.learning_rate={rate}", f"fit.local.epochs={int(counts_epochs)}"]
 
@@ -109,16 +109,16 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     from drlctl.site.description import read_fit_settings, read_site_scenario
     from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 
-    refuse_beside("--set", "the machines of a site have their own places and data", keys_below(settings, NOT_ON_A_SITE))
+    refuse_beside("--set", "the machines of a site have their own places and data", find_keys_below(settings, NOT_ON_A_SITE))
     described = read_site_scenario(site)
     kept = read_fit_settings(site)
-    if keys_below(kept, ["fit.data.source"]):
+    if find_keys_below(kept, ["fit.data.source"]):
         data = data or described.fit.data.source
-    given = [*(setting for setting in kept if not keys_below([setting], NOT_ON_A_SITE)), *settings]
-    defaults = [f"fit.model={json.dumps(described.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *model_defaults(given)]
+    given = [*(setting for setting in kept if not find_keys_below([setting], NOT_ON_A_SITE)), *settings]
+    defaults = [f"fit.model={json.dumps(described.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *make_model_defaults(given)]
     scenario = load_job_scenario("local", [*defaults, *given, "fit.data.partition=own"])
-    job = hand_tau_to_policy(site, scenario.fit, _keys(given))
-    return scenario.of_fit(replace(job, data=replace(job.data, source=data or job.model)))  # a setting could become a path
+    job = hand_tau_to_policy(site, scenario.fit, _list_keys(given))
+    return scenario.replace_fit(replace(job, data=replace(job.data, source=data or job.model)))  # a setting could become a path
 
 
 def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
@@ -126,7 +126,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
 
     Raises InvalidConfig with the key that is wrong, and a usage error for a setting without effect on the job.
     """
-    from drlctl.envs.scenario import load_scenario, with_settings
+    from drlctl.envs.scenario import load_scenario, override_settings
     from drlctl.runtime.errors import InvalidConfig
 
     scenario = load_scenario(name_or_path)
@@ -134,7 +134,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
         first_cut = ["fit.cut=1"]
     else:
         first_cut = []
-    scenario = with_settings(scenario, [*first_cut, *settings])
+    scenario = override_settings(scenario, [*first_cut, *settings])
     job = scenario.fit
     num_edges = scenario.topology.num_edges
     if job.root == "edge" and num_edges > 1:
@@ -156,18 +156,18 @@ def _check_named_nodes(topology: Topology, num_clients: int) -> None:
         raise InvalidConfig(
             f"the job has {num_clients} clients, but the scenario names {topology.num_devices} devices; set --clients to that"
         )
-    homes = {topology.servers_of(name, index)[0] for index, name in enumerate(topology.names("device"))}
-    if unused := [edge for edge in topology.names("edge") if edge not in homes]:
+    homes = {topology.list_servers(name, index)[0] for index, name in enumerate(topology.list_names("device"))}
+    if unused := [edge for edge in topology.list_names("edge") if edge not in homes]:
         raise InvalidConfig(
             f"each edge needs a client, but {unused[0]} is no device's home edge; change the devices' `edges`, or remove it"
         )
 
 
 def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
-    if unused := sorted(set(_keys(settings)) - set(keys_below(settings, USED_KEYS))):
+    if unused := sorted(set(_list_keys(settings)) - set(find_keys_below(settings, USED_KEYS))):
         raise typer.BadParameter(f"a training job uses [fit] and [topology]; leave out {', '.join(unused)}", param_hint="--set")
-    refuse_beside("--set", "the job trains the model's network", keys_below(settings, ("fit.network", "fit.facts")))
-    for key in keys_below(settings, _NEEDS):
+    refuse_beside("--set", "the job trains the model's network", find_keys_below(settings, ("fit.network", "fit.facts")))
+    for key in find_keys_below(settings, _NEEDS):
         needed, has_it = _NEEDS[key]
         if not has_it(job):
             raise typer.BadParameter(
@@ -180,14 +180,16 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
     """Raise a usage error for options that another given option makes ineffective, whatever the job is."""
     if "resume" in given:
         refuse_beside(
-            "--resume", "the run's folder has the settings of its jobs", _spelt(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB})
+            "--resume",
+            "the run's folder has the settings of its jobs",
+            _spell_options(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB}),
         )
     if "trial" in given and "release" not in given:
         raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--trial/--no-trial")
     if "epochs" in given:
-        refuse_beside("--epochs", "a round has epochs or tau steps", _spelt({"tau"}.intersection(given)))
-    for option in _spelt({"clients", "scenario"}.intersection(given)):
-        refuse_beside(option, "it starts nodes on this host", _spelt(ON_MACHINES.intersection(given)))
+        refuse_beside("--epochs", "a round has epochs or tau steps", _spell_options({"tau"}.intersection(given)))
+    for option in _spell_options({"clients", "scenario"}.intersection(given)):
+        refuse_beside(option, "it starts nodes on this host", _spell_options(ON_MACHINES.intersection(given)))
 
 
 def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:
@@ -196,15 +198,15 @@ def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:
         raise typer.BadParameter(f"{why}; leave out {', '.join(others)}", param_hint=mode)
 
 
-def keys_below(settings: Sequence[str], tables: Collection[str]) -> list[str]:
+def find_keys_below(settings: Sequence[str], tables: Collection[str]) -> list[str]:
     """The keys of the settings that are among `tables`, or inside one of them."""
-    return [key for key in _keys(settings) if any(f"{key}.".startswith(f"{table}.") for table in tables)]
+    return [key for key in _list_keys(settings) if any(f"{key}.".startswith(f"{table}.") for table in tables)]
 
 
-def _keys(settings: Sequence[str]) -> list[str]:
+def _list_keys(settings: Sequence[str]) -> list[str]:
     return [setting.partition("=")[0].strip() for setting in settings]
 
 
-def _spelt(names: Collection[str]) -> list[str]:
+def _spell_options(names: Collection[str]) -> list[str]:
     irregular = {"scenario": "SCENARIO", "settings": "--set"}
     return [irregular.get(name, f"--{name}") for name in sorted(names)]

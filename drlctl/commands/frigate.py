@@ -40,7 +40,7 @@ def command(
     from drlctl.fronts.frigate.detector import FrigateConfig
     from drlctl.fronts.frigate.server import FrigateServer
     from drlctl.runtime.host.logs import configure
-    from drlctl.runtime.host.signals import stopping_on_signals
+    from drlctl.runtime.host.signals import stop_on_signals
 
     configure()
     config = FrigateConfig(
@@ -53,6 +53,6 @@ def command(
     )
     with Client(address) as client:
         server = FrigateServer(config, client)
-        with stopping_on_signals(server.stop):
+        with stop_on_signals(server.stop):
             print_line({"ready": True, "address": server.address})
             server.run()

@@ -175,27 +175,32 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoRetu
 def _describe(tensors: Mapping[str, np.ndarray]) -> list[dict[str, object]]:
     """Name, type, shape and range of each tensor."""
     return [
-        {"name": name, "dtype": str(tensor.dtype), "shape": tensor.shape, **dict(zip(("lowest", "highest"), _range(tensor), strict=False))}
+        {
+            "name": name,
+            "dtype": str(tensor.dtype),
+            "shape": tensor.shape,
+            **dict(zip(("lowest", "highest"), _find_range(tensor), strict=False)),
+        }
         for name, tensor in tensors.items()
     ]
 
 
-def _range(tensor: np.ndarray) -> tuple[float, ...]:
+def _find_range(tensor: np.ndarray) -> tuple[float, ...]:
     """The lowest and the highest value; nothing for texts and empty tensors."""
     if tensor.size and tensor.dtype.kind != "U":
         return (float(tensor.min()), float(tensor.max()))
     return ()
 
 
-def _values(tensor: np.ndarray) -> str:
+def _format_values(tensor: np.ndarray) -> str:
     """The values of a small tensor, or the range of a large one."""
-    if tensor.size > SHOWN_VALUES and (limits := _range(tensor)):
+    if tensor.size > SHOWN_VALUES and (limits := _find_range(tensor)):
         return "from {:.4g} to {:.4g}".format(*limits)
     return " ".join(f"{value:.4g}" if isinstance(value, float) else str(value) for value in tensor.flat[:SHOWN_VALUES].tolist())
 
 
 def _show(answer: Answer) -> None:
-    from drlctl.client.inference import latency_steps
+    from drlctl.client.inference import list_latency_steps
 
     outcome = answer.outcome
     if answer.answer is not None and answer.confidence is not None:
@@ -212,7 +217,7 @@ def _show(answer: Answer) -> None:
     if len(answer.objects) > SHOWN_OBJECTS:
         print_text(f"others      {len(answer.objects) - SHOWN_OBJECTS} objects; --json has them all")
     for name, tensor in answer.tensors.items() if answer.answer is None or len(answer.tensors) > 1 else ():
-        print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_values(tensor)}")
+        print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}")
     for left_out in answer.notes:
         print_text(f"note        {left_out}")
     if answer.answered_by not in ("", answer.model):
@@ -227,7 +232,9 @@ def _show(answer: Answer) -> None:
     if answer.emulated:
         print_text("note        tiers or links are EMULATED, so these times are not those of this host")
     total_s = max(outcome.breakdown.total_s(), 1e-9)
-    rows = tuple((name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s)) for name, seconds in latency_steps(outcome))
+    rows = tuple(
+        (name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s)) for name, seconds in list_latency_steps(outcome)
+    )
     if rows:
         print_text()
         print_table(("step", "ms", "share"), rows)

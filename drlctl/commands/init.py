@@ -79,29 +79,29 @@ def command(
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import NODE_NAME, lasting_site_dir
+    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
 
     require_posix()
     configure()
     servers = read_backend(backend, backend_token, backend_ca)
-    folder = (site or lasting_site_dir()).absolute()
+    folder = (site or get_lasting_site_dir()).absolute()
     if service:
         services.check_systemd()
-    node = services.node_unit(folder / NODE_NAME)
+    node = services.make_node_unit(folder / NODE_NAME)
     units: list[services.Unit] = []
 
     def prepare() -> list[services.Unit]:
         from drlctl.operate import founding
-        from drlctl.site.machine import NodeOptions, machine_name
+        from drlctl.site.machine import NodeOptions, choose_machine_name
 
-        own_name = machine_name(name)
+        own_name = choose_machine_name(name)
         with ProgressLine() as progress:
             release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()
         options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None, backend=servers)
-        units.append(services.controller_unit(folder))
+        units.append(services.make_controller_unit(folder))
         if founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
         return units
@@ -126,19 +126,19 @@ def command(
 
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
-    from drlctl.operate.founding import new_token, page_address
+    from drlctl.operate.founding import format_page_address, issue_token
     from drlctl.site.description import read_site_scenario
     from drlctl.site.folder import describe_disk
     from drlctl.site.members import read_members
 
     members = read_members(folder)
     print_text(f"The site runs, {how}. Its state is in {folder}")
-    note(*read_site_scenario(folder).topology.emulation_notice())
+    note(*read_site_scenario(folder).topology.describe_emulation())
     print_text("Settings: `drlctl release --describe` prints them")
-    print_text(f"Live page: {page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
+    print_text(f"Live page: {format_page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
     for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 and not describe_disk(folder, "") else ():
         print_text()
         print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
-        print_join_line(new_token(folder, tier, VALID_HOURS * 3600)[0] + options)
+        print_join_line(issue_token(folder, tier, VALID_HOURS * 3600)[0] + options)
     print_text()
     print_text("`drlctl token new` prints the line for a further machine, and `drlctl status` shows all.")

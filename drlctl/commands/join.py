@@ -18,7 +18,7 @@ from drlctl.commands.options import (
     ProviderOption,
     ServiceOption,
     TrainOnOption,
-    named_paths,
+    parse_named_paths,
     read_backend,
 )
 from drlctl.console.output import note
@@ -98,17 +98,17 @@ def command(
     from drlctl.operate.joined_node import run_machine
     from drlctl.operate.systemd_units import install
     from drlctl.policy.choosers import allow_policy
-    from drlctl.runtime.files import machine_dir
+    from drlctl.runtime.files import get_machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.messages import TIERS
     from drlctl.site.first_boot import FirstBoot, save_first_boot
-    from drlctl.site.machine import NodeOptions, check_host, machine_name
+    from drlctl.site.machine import NodeOptions, check_host, choose_machine_name
     from drlctl.site.tokens import decode_token
 
     configure()
     servers = read_backend(backend, backend_token, backend_ca)
-    folder = (folder or machine_dir()).absolute()
+    folder = (folder or get_machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)
     allowed = tuple(allow_policy(target) for target in policies or () if target)
@@ -117,7 +117,7 @@ def command(
     if token and decode_token(token).tier in TIERS:
         require_posix()
     given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None, backend=servers)
-    given = replace(given, data=named_paths(filter(None, data)) if data else None, train_on=train_on)
+    given = replace(given, data=parse_named_paths(filter(None, data)) if data else None, train_on=train_on)
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:
@@ -126,7 +126,7 @@ def command(
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
         decode_token(token)
-        save_first_boot(folder, FirstBoot(token, name and machine_name(name), controller, given))
+        save_first_boot(folder, FirstBoot(token, name and choose_machine_name(name), controller, given))
         note("each copy joins at its next start; switch this machine off, and copy its card")
     else:
         machine = _enrol(folder, FirstBoot(token, name, controller, given), needs_node=service or given != NodeOptions())
@@ -135,7 +135,7 @@ def command(
         if not service:
             raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
     if service:
-        install([services.node_unit(folder)], starts=not image)
+        install([services.make_node_unit(folder)], starts=not image)
         note("drlctl-node.service runs it at each boot")
 
 
@@ -143,7 +143,7 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     """Join if there is a token, save the new options, and say where the machine is."""
     from msgspec.structs import replace
 
-    from drlctl.operate.joined_node import node_config, pages_of
+    from drlctl.operate.joined_node import configure_pages, make_node_config
     from drlctl.runtime.errors import InvalidInput
     from drlctl.site.first_boot import FIRST_BOOT_NAME, FirstBoot, read_first_boot
     from drlctl.site.machine import join, read_machine, save_machine
@@ -159,13 +159,13 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
         raise InvalidInput(
             f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"
         )
-    options = known.options.changed(kept.options).changed(given.options)
+    options = known.options.override(kept.options).override(given.options)
     if not options.names_code:
         options = replace(options, code_dir=None)
     machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
     if needs_node or not machine.is_person:
-        node_config(folder, machine)
-    pages = pages_of(folder, machine)
+        make_node_config(folder, machine)
+    pages = configure_pages(folder, machine)
     if machine != read_machine(folder):
         save_machine(folder, machine)
     with contextlib.suppress(OSError):

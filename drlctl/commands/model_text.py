@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drlctl.console.output import print_table, print_text
-from drlctl.experiments.results.metrics import saving_text
+from drlctl.experiments.results.metrics import describe_saving
 from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.inference.quality import KINDS
@@ -142,13 +142,13 @@ def _print_heading(built: Built) -> None:
 
 def _print_variants(built: Built, wide: bool, *, has_labels: bool = True) -> None:
     """Print a table of the variants."""
-    rows = tuple(_row(variant, report, has_labels=has_labels) for variant, report in built.variants.items())
+    rows = tuple(_format_variant_row(variant, report, has_labels=has_labels) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
     header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
     print_table(header, rows, wide=wide)
 
 
-def _row(variant: str, report: VariantReport, *, has_labels: bool) -> tuple[str, ...]:
+def _format_variant_row(variant: str, report: VariantReport, *, has_labels: bool) -> tuple[str, ...]:
     whole_s = sum(report.stage_reference_s) + report.head_reference_s[-1]
     return (
         variant,
@@ -173,16 +173,16 @@ def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]
     header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
     print_table(header, rows, wide=wide)
     if sure:
-        print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {saving_text(sure.saved_fraction, 'the time')}")
+        print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {describe_saving(sure.saved_fraction, 'the time')}")
 
 
 def print_entry(entry: Entry, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
-    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else _origin(entry)})")
-    print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _inputs(entry).items())}")
+    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else _describe_origin(entry)})")
+    print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _get_inputs(entry).items())}")
     if spec is not None:
-        print_text(f"training  {_training(spec)}")
+        print_text(f"training  {_describe_training(spec)}")
     if entry.manifest is None:
         print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` shows its cuts")
         return
@@ -197,14 +197,14 @@ def print_entry(entry: Entry, wide: bool) -> None:
     _print_lossy_choices(built, wide)
 
 
-def _origin(entry: Entry) -> str:
+def _describe_origin(entry: Entry) -> str:
     """The origin of a model that has no specification: a task, or an added folder."""
     if entry.manifest is not None and entry.manifest.models:
         return f"task of {', '.join(entry.manifest.models)}"
     return "added as a folder"
 
 
-def _training(spec: ModelSpec) -> str:
+def _describe_training(spec: ModelSpec) -> str:
     if spec.is_trained_here and spec.fit.epochs:
         return f"{spec.fit.epochs} epochs on {spec.dataset}"
     if not spec.dataset:
@@ -225,23 +225,23 @@ def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: boo
             seconds = ""
         leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
         exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
-        rows.append((str(number), f"{variant.cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
+        rows.append((str(number), f"{variant.count_cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
     print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors")
 
 
-def _listed(entry: Entry) -> tuple[str, ...]:
+def _format_model_row(entry: Entry) -> tuple[str, ...]:
     spec = entry.spec
     return (
         entry.name,
         entry.version or "not built",
-        " ".join(map(_describe, _inputs(entry).values())),
+        " ".join(map(_describe, _get_inputs(entry).values())),
         spec.dataset or "-" if spec is not None else "-",
         ", ".join(entry.variants),
-        spec.factory or "ONNX file" if spec is not None else _origin(entry),
+        spec.factory or "ONNX file" if spec is not None else _describe_origin(entry),
     )
 
 
-def _inputs(entry: Entry) -> dict[str, TensorSpec]:
+def _get_inputs(entry: Entry) -> dict[str, TensorSpec]:
     if entry.manifest is not None:
         return dict(zip(entry.manifest.input_names, entry.manifest.inputs, strict=False))
     if entry.spec is None:
@@ -254,7 +254,7 @@ def _describe(spec: TensorSpec) -> str:
     return f"{spec.dtype}[{','.join(str(extent) for extent in spec.shape)}]"
 
 
-def _cut_row(cut: Cut) -> tuple[str, ...]:
+def _format_cut_row(cut: Cut) -> tuple[str, ...]:
     number = "-" if cut.stages is None else str(cut.stages)
     exits = ",".join(str(exit) for exit in cut.exits)
     tensors = " ".join(f"{name}:{_describe(spec)}" for name, spec in zip(cut.tensors, cut.specs, strict=True))
@@ -264,7 +264,7 @@ def _cut_row(cut: Cut) -> tuple[str, ...]:
 def print_list(entries: list[Entry], wide: bool) -> None:
     """Print a table of models."""
     header = ("model", "version", "input", "trained on", "variants", "factory")
-    print_table(header, map(_listed, entries), wide=wide, prose="variants")
+    print_table(header, map(_format_model_row, entries), wide=wide, prose="variants")
 
 
 def print_split(split: Split, wide: bool, *, every: bool) -> None:
@@ -275,6 +275,6 @@ def print_split(split: Split, wide: bool, *, every: bool) -> None:
     print_text(f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters, {len(chosen) - 1} stages ({exits})")
     print_text()
     header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
-    print_table(header, (_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
+    print_table(header, (_format_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
     print_text()
     print_text(f"{len(split.cuts)} possible cuts, {len(chosen)} chosen; cut 0 is the input, and the last exit's head follows the last cut")

@@ -35,7 +35,7 @@ VariantsOption = Annotated[
 ]
 
 
-def _setting(text: str, *names: str, **limits: float) -> Any:
+def _make_setting(text: str, *names: str, **limits: float) -> Any:
     """An option whose default comes from the model's configuration, or is assumed."""
     return typer.Option(*names, help=f"{text} [default: as published or assumed].", show_default=False, **limits)  # type: ignore[arg-type]
 
@@ -75,28 +75,34 @@ def add_command(
     ] = "",
     dtype: Annotated[str, typer.Option(help="Data type of a factory's first input: float32, int64, ...")] = "float32",
     weights: WeightsOption = "",
-    fit: Annotated[str | None, _setting("How pictures get the input's size: crop, stretch, letterbox, or pad (right and below)")] = None,
+    fit: Annotated[
+        str | None, _make_setting("How pictures get the input's size: crop, stretch, letterbox, or pad (right and below)")
+    ] = None,
     resize: ResizeOption = None,
-    padding: Annotated[int | None, _setting("Grey level of the padding", min=0, max=255)] = None,
+    padding: Annotated[int | None, _make_setting("Grey level of the padding", min=0, max=255)] = None,
     interpolation: Annotated[
         str | None,
-        _setting("Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes large JPEG files smaller"),
+        _make_setting("Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes large JPEG files smaller"),
     ] = None,
-    bgr: Annotated[bool | None, _setting("Order of the colours: blue first, as in OpenCV, or red first", "--bgr/--rgb")] = None,
-    scale: Annotated[float | None, _setting("Factor on levels of 0..255 before --mean and --std; mostly 1/255, or 1")] = None,
+    bgr: Annotated[bool | None, _make_setting("Order of the colours: blue first, as in OpenCV, or red first", "--bgr/--rgb")] = None,
+    scale: Annotated[float | None, _make_setting("Factor on levels of 0..255 before --mean and --std; mostly 1/255, or 1")] = None,
     mean: MeanOption = "",
     std: StdOption = "",
-    sampling_rate: Annotated[int | None, _setting("Samples per second of the sounds that the network takes", min=1)] = None,
-    standardise: Annotated[bool | None, _setting("Give each sound the mean 0 and the variance 1", "--standardise/--no-standardise")] = None,
-    answer: Annotated[str | None, _setting("Kind of answer: class, labels (several), boxes, map, sequence, embedding or tensors")] = None,
-    output: Annotated[str | None, _setting("Name of the output that has the answer; for boxes several, like scores,boxes")] = None,
-    scores: Annotated[str | None, _setting("What a classifier returns: logits or probabilities")] = None,
-    classes: Annotated[Path | None, _setting("Text file with the names of the classes, one per line")] = None,
-    boxes: Annotated[
-        str | None, _setting("Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown name lists all")
+    sampling_rate: Annotated[int | None, _make_setting("Samples per second of the sounds that the network takes", min=1)] = None,
+    standardise: Annotated[
+        bool | None, _make_setting("Give each sound the mean 0 and the variance 1", "--standardise/--no-standardise")
     ] = None,
-    min_confidence: Annotated[float | None, _setting("Less likely objects are left out", min=0, max=1)] = None,
-    max_overlap: Annotated[float | None, _setting("Largest IoU of two objects of a class", min=0, max=1)] = None,
+    answer: Annotated[
+        str | None, _make_setting("Kind of answer: class, labels (several), boxes, map, sequence, embedding or tensors")
+    ] = None,
+    output: Annotated[str | None, _make_setting("Name of the output that has the answer; for boxes several, like scores,boxes")] = None,
+    scores: Annotated[str | None, _make_setting("What a classifier returns: logits or probabilities")] = None,
+    classes: Annotated[Path | None, _make_setting("Text file with the names of the classes, one per line")] = None,
+    boxes: Annotated[
+        str | None, _make_setting("Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown name lists all")
+    ] = None,
+    min_confidence: Annotated[float | None, _make_setting("Less likely objects are left out", min=0, max=1)] = None,
+    max_overlap: Annotated[float | None, _make_setting("Largest IoU of two objects of a class", min=0, max=1)] = None,
     exits: Annotated[bool, typer.Option("--exits", help="The outputs are early exits and the last one, the shallowest first.")] = False,
     variants: VariantsOption = "",
     epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,
@@ -123,8 +129,8 @@ def add_command(
         interpolation=interpolation,
         colours={True: "bgr", False: "rgb", None: None}[bgr],
         scale=scale,
-        mean=_numbers("--mean", mean),
-        std=_numbers("--std", std),
+        mean=_parse_numbers("--mean", mean),
+        std=_parse_numbers("--std", std),
         sampling_rate_hz=sampling_rate,
         standardise=standardise,
         answer=answer,
@@ -213,7 +219,7 @@ def build_command(
         weights=weights,
         freeze=freeze,
         shape=first.shape if first else (),
-        settings=Settings(resize=resize, mean=_numbers("--mean", mean), std=_numbers("--std", std)),
+        settings=Settings(resize=resize, mean=_parse_numbers("--mean", mean), std=_parse_numbers("--std", std)),
     )
     with ProgressLine() as progress:
         built = build_model(target, options, progress)
@@ -279,7 +285,7 @@ def compress_command(
         model_text.print_compressed(after, wide)
 
 
-def _numbers(option: str, text: str) -> tuple[float, ...] | None:
+def _parse_numbers(option: str, text: str) -> tuple[float, ...] | None:
     """The numbers of an option, which have commas between them; None if there are none.  Raises InvalidConfig."""
     try:
         return tuple(float(part) for part in text.split(",") if part) or None

@@ -185,7 +185,7 @@ def read_classes(path: Path) -> tuple[str, ...]:
     return tuple(line.strip() or str(number) for number, line in enumerate(lines))
 
 
-def named_paths(options: Iterable[str]) -> dict[str, str]:
+def parse_named_paths(options: Iterable[str]) -> dict[str, str]:
     """`NAME=PATH` as a dict.  Paths that exist become absolute.  Raises a usage error."""
     pairs = {}
     for option in options:

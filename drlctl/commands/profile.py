@@ -59,7 +59,7 @@ def command(
         _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
         return
     if table is not None:
-        _from_table(table, model, out, wide=wide, as_json=as_json)
+        _profile_from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
 
@@ -69,37 +69,37 @@ def command(
             f"{scenario} names the profile of its machines; measure them again with --site, or give a file for a profile of this host",
             param_hint="--out",
         )
-    _on_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
+    _profile_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
 
 
-def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
+def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
     from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.workflows.profiles.files import profile_path
-    from drlctl.workflows.profiles.job_profiling import job_lines
+    from drlctl.workflows.profiles.files import get_profile_path
+    from drlctl.workflows.profiles.job_profiling import describe_job_profile
     from drlctl.workflows.profiles.profiling import adapt_to_model, profile_live
 
     with ProgressLine() as progress:
         chosen = adapt_to_model(chosen, model or chosen.model, progress)
-    note(*chosen.topology.emulation_notice())
+    note(*chosen.topology.describe_emulation())
     attacked = _attack(chosen.model) if privacy else None
     with ProgressLine() as progress:
         profile, residuals = profile_live(chosen, progress)
-    path = out or profile_path(chosen.model)
+    path = out or get_profile_path(chosen.model)
     if attacked is not None:
         profile = attacked.fill_in(profile)
         for picture in attacked.save_pictures(path):
             note(f"reconstructions: {picture}")
     save_profile(profile, path)
     note(f"profile: {path}")
-    note(*residuals.busy_notice())
+    note(*residuals.describe_inaccuracy())
     if as_json:
         print_json({"profile": profile, "residuals": residuals})
         return
     if profile.job is not None:
-        for line in job_lines(profile.job):
+        for line in describe_job_profile(profile.job):
             print_text(line)
-    for line in (*profile.steal_notice(), *profile.provider_notice()):
+    for line in (*profile.describe_steal(), *profile.describe_providers()):
         print_text(line)
     print_text(
         f"device energy of these requests (modelled): {residuals.modelled_joules:.2f} J live,"
@@ -107,7 +107,7 @@ def _on_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bo
     )
     _print_variants(profile, wide)
     if attacked is not None:
-        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.rows(), wide=wide)
+        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows(), wide=wide)
     print_text(
         f"median error of the calibrated simulator: {residuals.median_abs_s * 1e3:.1f} ms ({residuals.median_abs_fraction:.1%})"
         f" over {residuals.num_requests} requests"
@@ -134,20 +134,20 @@ def _print_variants(profile: Profile, wide: bool) -> None:
     tiers = [tier for tier in profile.machines if tier != "cloud" or profile.has_cloud]
     rows = []
     for name, variant in profile.variants.items():
-        times = [f"{1e3 * variant.whole_s(tier):.1f}" for tier in tiers]
+        times = [f"{1e3 * variant.sum_whole_s(tier):.1f}" for tier in tiers]
         rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", f"{variant.size_bytes / 1e6:.2f}"))
     print_table(("variant", *(f"{tier} ms" for tier in tiers), "accuracy", "MB on disk"), rows, wide=wide)
 
 
-def _from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
+def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a table."""
     from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+    from drlctl.runtime.profiling.tables.assemble import build_table_profile
     from drlctl.runtime.profiling.tables.config import load_tables
-    from drlctl.workflows.profiles.files import profile_path
+    from drlctl.workflows.profiles.files import get_profile_path
 
-    profile = profile_from_tables(load_tables(table, model))
-    path = out or profile_path(profile.model)
+    profile = build_table_profile(load_tables(table, model))
+    path = out or get_profile_path(profile.model)
     save_profile(profile, path)
     note(f"profile: {path}")
     if as_json:

@@ -70,8 +70,8 @@ def command(
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
     from drlctl.site.description import read_description
-    from drlctl.site.folder import site_dir
-    from drlctl.site.releases import site_key
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.releases import read_site_key
 
     change = read_change(models or (), settings or ())
     has_change = models or bundle or policy or remove or settings
@@ -81,8 +81,8 @@ def command(
         raise typer.BadParameter("a removal has no trial; release the rest first, or give --no-trial", param_hint="--remove")
     if bundle and policy:
         raise typer.BadParameter("a model has one policy; give either --bundle or --policy", param_hint="--policy")
-    site = site or site_dir()
-    site_key(site)
+    site = site or find_site_dir()
+    read_site_key(site)
     if describe:
         typer.echo(read_description(site), nl=False)
         return

@@ -21,11 +21,11 @@ def command(
     The removed machine keeps the models that it has.
     """
     from drlctl.operate.removing import wait_for_confirmation
-    from drlctl.site.folder import site_dir
-    from drlctl.site.members import changing_members
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.members import edit_members
 
-    site = site or site_dir()
-    with changing_members(site) as members:
+    site = site or find_site_dir()
+    with edit_members(site) as members:
         machine = members.remove(name)
     if missing := wait_for_confirmation(site, machine):
         note(f"the removal of {name} is saved, but NOT CONFIRMED by {', '.join(missing)}; `drlctl status` says why")

@@ -33,14 +33,14 @@ def command(
 def show_run(folder: RunFolder, *, wide: bool, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
     """Write a run's tables and page, and print its results unless `quiet`.  By default the page is written if its extra is installed."""
     from drlctl.experiments.studies.reports import write_report
-    from drlctl.runtime.extras import installed, missing_extra
+    from drlctl.runtime.extras import is_installed, make_extra_error
 
-    has_page = installed("report") if html is None else html
+    has_page = is_installed("report") if html is None else html
     value, report = write_report(folder, html=has_page)
     if not quiet:
         show(value, report, wide=wide, as_json=as_json)
     if has_page:
         note(f"report: {folder.report}")
     elif html is None:
-        note(str(missing_extra("report.html was not written, because it", "report")))
+        note(str(make_extra_error("report.html was not written, because it", "report")))
     note(f"run: {folder.path}")

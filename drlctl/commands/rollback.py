@@ -25,13 +25,13 @@ def command(
     Each further call goes back one more, up to five.
     """
     from drlctl.site.description import list_changes, read_description
-    from drlctl.site.folder import site_dir
-    from drlctl.site.members import changing_members
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.members import edit_members
     from drlctl.site.releases import order_rollback
 
-    site = site or site_dir()
+    site = site or find_site_dir()
     if to_backup:
-        with changing_members(site) as members:
+        with edit_members(site) as members:
             names = members.give_up_lost_changes()
         note(f"{len(names)} machine(s) were ahead of the controller, and follow it again; `drlctl status` shows how far they are")
         if as_json:

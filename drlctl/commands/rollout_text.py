@@ -53,11 +53,11 @@ def print_releases(site: Path, as_json: bool) -> None:
 
     folder = ReleaseFolder(site)
     state = folder.state()
-    releases = [stored.release for stored in folder.readable(folder.numbers()[::-1])]
+    releases = [stored.release for stored in folder.read_intact(folder.numbers()[::-1])]
     if as_json:
         print_json({"releases": releases, "rollout": state.view})
         return
-    roles = {**dict.fromkeys(state.earlier, "used before"), state.view.candidate: "candidate", folder.present(): "in use"}
+    roles = {**dict.fromkeys(state.earlier, "used before"), state.view.candidate: "candidate", folder.find_present(): "in use"}
     rows = [(str(release.number), roles.get(release.number, ""), release.label) for release in releases]
     print_table(("release", "state", "content"), rows, prose="content")
     if state.view.news:

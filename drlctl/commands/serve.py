@@ -35,11 +35,11 @@ def command(
     from drlctl.controller.daemon import Daemon
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import lasting_site_dir
+    from drlctl.site.folder import get_lasting_site_dir
 
     require_posix()
     configure()
-    folder = (site or lasting_site_dir()).absolute()
+    folder = (site or get_lasting_site_dir()).absolute()
     if bundle or listen or http or address:
         from drlctl.operate.founding import prepare_controller  # it imports more than a controller needs
 

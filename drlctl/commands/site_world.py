@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 def measure_site(folder: str, model: str, settings: Sequence[str] | None, *, only_connected: bool = False) -> MeasuredSite:
     """Measure the site in this folder, or the default site, and show a progress line meanwhile."""
-    from drlctl.site.folder import site_dir
-    from drlctl.workflows.training.measured_site import measured_site
+    from drlctl.site.folder import find_site_dir
+    from drlctl.workflows.training.measured_site import fit_site_world
 
     with ProgressLine() as progress:
         progress("measuring the site", 0.0)
-        return measured_site(Path(folder or site_dir()), model, settings, only_connected=only_connected)
+        return fit_site_world(Path(folder or find_site_dir()), model, settings, only_connected=only_connected)

@@ -60,7 +60,7 @@ def command(
 
 def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
     """Print a status every `PERIOD_S`, on a terminal in place of the last one."""
-    from drlctl.operate.status import recent
+    from drlctl.operate.status import subtract_status
     from drlctl.operate.status_screen import print_status
 
     earlier: deque[SystemStatus] = deque(maxlen=WINDOW)
@@ -71,7 +71,9 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
             print_line(status)
         else:
             screen = io.StringIO()
-            print_status(recent(status, earlier[0]) if earlier else status, screen, "in the last 10 s" if earlier else "since the start")
+            print_status(
+                subtract_status(status, earlier[0]) if earlier else status, screen, "in the last 10 s" if earlier else "since the start"
+            )
             clear = "\x1b[H\x1b[J" if sys.stdout.isatty() else ""
             sys.stdout.write(f"{clear}{time.strftime('%H:%M:%S')}  {screen.getvalue()}\n")
             sys.stdout.flush()

@@ -11,7 +11,7 @@ import typer
 from drlctl.commands.fit import run_and_show
 from drlctl.commands.fit_options import (
     NOT_TO_COMPARE,
-    keys_below,
+    find_keys_below,
     load_job_scenario,
     refuse_beside,
 )
@@ -120,7 +120,7 @@ def fit(
     from drlctl.experiments.studies.fit.variants import choose_variants
     from drlctl.workflows.jobs import fitting
 
-    refuse_beside("--set", "each architecture and technique has its own settings", keys_below(settings or (), NOT_TO_COMPARE))
+    refuse_beside("--set", "each architecture and technique has its own settings", find_keys_below(settings or (), NOT_TO_COMPARE))
     chosen = load_job_scenario(scenario, settings or ())
     run_and_show(
         partial(fitting.fit, chosen, choose_variants(chosen.fit, technique or ()), root=out, run_name=name), wide=wide, as_json=as_json

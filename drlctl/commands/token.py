@@ -37,23 +37,23 @@ def new_command(
 
     Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
     """
-    from drlctl.operate.founding import new_token
-    from drlctl.site.folder import site_dir
-    from drlctl.site.members import time_text
+    from drlctl.operate.founding import issue_token
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.members import format_utc_minute
 
-    token, invitation = new_token(site or site_dir(), tier, hours * 3600, uses)
+    token, invitation = issue_token(site or find_site_dir(), tier, hours * 3600, uses)
     if as_json:
         print_json({"token": token, "id": invitation.id, "tier": tier, "expires_at_s": invitation.expires_at_s})
         return
     print_join_line(token)
-    note(f"token {invitation.id} admits {uses} {tier}{'s' if uses > 1 else ''} until {time_text(invitation.expires_at_s)}")
+    note(f"token {invitation.id} admits {uses} {tier}{'s' if uses > 1 else ''} until {format_utc_minute(invitation.expires_at_s)}")
 
 
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
     """Show the tokens.  Those of machines are forgotten a week after they have expired."""
-    from drlctl.site.folder import site_dir
-    from drlctl.site.members import read_members, time_text
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.members import format_utc_minute, read_members
 
     header = ("id", "tier", "uses", "used_by", "state")
     rows = [
@@ -62,9 +62,9 @@ def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
             one.tier,
             f"{len(one.used_by)}/{one.max_uses}",
             ", ".join(one.used_by),
-            one.explain_refusal(time.time()) or f"valid until {time_text(one.expires_at_s)}",
+            one.explain_refusal(time.time()) or f"valid until {format_utc_minute(one.expires_at_s)}",
         )
-        for one in read_members(site or site_dir()).invitations
+        for one in read_members(site or find_site_dir()).invitations
     ]
     if as_json:
         print_json([dict(zip(header, row, strict=True)) for row in rows])
@@ -78,12 +78,12 @@ def revoke_command(
     site: SiteOption = None,
 ) -> None:
     """Let no further machine join with a token.  Those that have joined stay, until `drlctl remove`."""
-    from drlctl.site.folder import site_dir
-    from drlctl.site.members import changing_members, token_id
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.members import edit_members, get_token_id
     from drlctl.site.tokens import decode_token
 
-    with changing_members(site or site_dir()) as members:
-        invitation = members.revoke(token_id(decode_token(token).key.public) if "." in token else token)
+    with edit_members(site or find_site_dir()) as members:
+        invitation = members.revoke(get_token_id(decode_token(token).key.public) if "." in token else token)
     note(
         f"token {invitation.id} is revoked"
         + (f"; these have joined with it: {', '.join(invitation.used_by)}" if invitation.used_by else "")

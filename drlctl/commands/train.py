@@ -67,7 +67,7 @@ def command(
     the exit code is 1 if the trial withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
     tau; for that, the devices first try the job with each tau for up to `job.record_s`.
     """
-    from drlctl.agents.training.configs import config_of
+    from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.extras import require
 
@@ -78,22 +78,19 @@ def command(
             "it needs --site, and --set may change only `training.`; see `drlctl release --set`", param_hint="--release"
         )
     found = measure_site(scenario, model, settings) if site else None
-    if found is not None:
-        chosen = found.pair.scenario
-    else:
-        chosen = load_scenario(scenario or "congested", settings=settings)
-    config = config_of(algo, chosen.training.settings)
+    chosen = found.pair.scenario if found else load_scenario(scenario or "congested", settings=settings)
+    config = build_config(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
-    from drlctl.agents.tuning.queue_factors import with_queue_factors
-    from drlctl.envs.simulation.supported import training_notice
-    from drlctl.policy.generalist import generalist_for
+    from drlctl.agents.tuning.queue_factors import add_queue_factors
+    from drlctl.envs.simulation.supported import describe_training_gaps
+    from drlctl.policy.generalist import pack_generalist
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
     from drlctl.workflows.site_tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
     from drlctl.workflows.training.site_offer import may_offer
 
-    folder = _folder(out, resume=resume, overwrite=overwrite)
+    folder = _choose_folder(out, resume=resume, overwrite=overwrite)
     decisions = None
     if found is None:
         chosen, fitting = ensure_pair(chosen, model, profile)
@@ -101,11 +98,11 @@ def command(
     else:
         note(*found.notices)
         chosen, fitting = keep_world(found.pair, folder)
-        decisions = tuple(found.keep_allowed(generalist_for(found.reference, chosen)))
+        decisions = tuple(found.keep_allowed(pack_generalist(found.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
-    note(*training_notice(chosen))
+    note(*describe_training_gaps(chosen))
     training = Training(
-        scenario=with_queue_factors(chosen, fitting, decisions, chosen.training.varied_share if site else 0.0),
+        scenario=add_queue_factors(chosen, fitting, decisions, chosen.training.varied_share if site else 0.0),
         profile=fitting,
         algo=algo,
         seed=seed,
@@ -143,9 +140,9 @@ def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
     follow_order(site, order, wait=True, as_json=as_json)
 
 
-def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
+def _choose_folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     """The folder for a training.  An earlier result in it is replaced only with `overwrite`."""
-    from drlctl.workflows.training.policy_training import forget_checkpoints, free_folder, has_result
+    from drlctl.workflows.training.policy_training import find_free_folder, forget_checkpoints, has_result
 
     if resume:
         if not has_result(out):
@@ -154,7 +151,7 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     if overwrite:
         forget_checkpoints(out)
         return out
-    free = free_folder(out)
+    free = find_free_folder(out)
     if free != out:
         note(f"{out} has an earlier result, so this one goes to {free}")
     return free
@@ -162,7 +159,7 @@ def _folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
 
 def _print_json(training: Training, results: list[Trained], offered: Trained | None) -> None:
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.envs.simulation.supported import not_trained_on
+    from drlctl.envs.simulation.supported import list_training_gaps
 
     shown = [
         {
@@ -172,7 +169,7 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
             "is_rule": one.is_rule,
             "is_offered": one is offered,
             "seconds": one.seconds,
-            "not_modelled": not_trained_on(training.scenario),
+            "not_modelled": list_training_gaps(training.scenario),
         }
         for one in results
     ]
@@ -182,19 +179,19 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
 def _print_results(best: Trained, results: list[Trained]) -> None:
     from drlctl.agents.learned.bundle import VARIED
     from drlctl.experiments.output.terminal import print_grid
-    from drlctl.experiments.results.metrics import saving_text
-    from drlctl.workflows.training.policy_training import seeds_table
+    from drlctl.experiments.results.metrics import describe_saving
+    from drlctl.workflows.training.policy_training import tabulate_seeds
 
     if len(results) == 1:
         note(f"bundle: {best.bundle}")
         costs = f"learned {best.scores['learned']:.4f}, queue price {best.scores['queue-price']:.4f}, greedy {best.scores['greedy']:.4f}"
-        saving = saving_text(best.gain_fraction, "the queue price's cost")
+        saving = describe_saving(best.gain_fraction, "the queue price's cost")
         print_text(f"mean cost per request in the simulator: {costs}; learned {saving}")
         if learned := best.scores.get(f"learned{VARIED}"):
             print_text(f"with other links and loads: learned {learned:.4f}, queue price {best.scores[f'queue-price{VARIED}']:.4f}")
     else:
         print_text("mean cost per request in the simulator")
-        print_grid(seeds_table(results))
+        print_grid(tabulate_seeds(results))
     for trained in results:
         if trained.is_rule:
             print_text(f"{trained.bundle} decides as the tuned queue price, because no network clearly cost less")

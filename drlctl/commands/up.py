@@ -68,11 +68,11 @@ def command(
     from drlctl.operate.local_site import find_free_port, launch_site
     from drlctl.operate.restarts import keep_running
     from drlctl.policy.model_policy import ModelPolicy
-    from drlctl.runtime.files import log_dir
+    from drlctl.runtime.files import get_log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import occupy, site_dir, temporary_site_dir
-    from drlctl.workflows.comparison.policies import learned_rule
+    from drlctl.site.folder import find_site_dir, get_temporary_site_dir, occupy
+    from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
 
     require_posix()
@@ -85,20 +85,20 @@ def command(
         if policy and not chosen.other_models:
             raise typer.BadParameter(f"the bundle decides for {chosen.model}; give only one of the two", param_hint="--policy")
         policies.append(ModelPolicy(trained))
-        tau = learned_rule(trained, chosen)
+        tau = make_learned_rule(trained, chosen)
     if not parse_host_port(http)[1]:
         http = f"{http.rpartition(':')[0]}:{find_free_port()}"
-    logs = (logs or log_dir()).absolute()
-    folder = temporary_site_dir().absolute()
+    logs = (logs or get_log_dir()).absolute()
+    folder = get_temporary_site_dir().absolute()
     with contextlib.ExitStack() as stack:
         stack.enter_context(occupy(folder.parent, "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE"))
         shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         note(f"decisions by {bundle or policy or 'the generalist, which comes with drlctl'}; logs in {logs}")
         nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, folder=folder, logs=logs))
-        note(*chosen.topology.emulation_notice())
-        if site_dir().absolute() != folder:
-            note(f"other commands mean the site that runs in {site_dir()}; for this one, set DRLCTL_SITE={folder}")
+        note(*chosen.topology.describe_emulation())
+        if find_site_dir().absolute() != folder:
+            note(f"other commands mean the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
         stack.enter_context(attend_job(chosen, nodes, tau, folder, out, sends_workload=workload))
         keep_running(nodes.processes.values(), lambda: _print_ready(chosen, nodes, folder, logs))
         note("stopping")
@@ -111,14 +111,14 @@ def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str
     """
     from msgspec.structs import replace
 
-    from drlctl.envs.scenario import load_scenario, shipped_scenarios
+    from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
     from drlctl.runtime.models.build import ensure_models
     from drlctl.workflows.profiles.profiling import adapt_to_model
 
     default = "local" if models and trained is None else "congested"
     if trained is not None:
         models = [trained.manifest.cost_model.model, *models]
-        if trained.manifest.provenance.scenario in shipped_scenarios():
+        if trained.manifest.provenance.scenario in list_shipped_scenarios():
             default = trained.manifest.provenance.scenario
     scenario = load_scenario(name or default, settings=settings)
     first, *others = dict.fromkeys([*(models or [scenario.model]), *scenario.other_models])
@@ -129,7 +129,7 @@ def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str
 
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
     """Print the next command on a terminal, or else one JSON line with the addresses."""
-    page = str(nodes.processes[scenario.topology.names("device")[0]].ready["http"])
+    page = str(nodes.processes[scenario.topology.list_names("device")[0]].ready["http"])
     if page.startswith("https:"):
         note(f"{page} has the certificate http.crt, and needs the token http.token, both in {folder}/node/keys")
     if sys.stdout.isatty():

@@ -12,7 +12,7 @@ BUNDLE_PATTERNS = ("runs/*/manifest.json", "runs/*/*/manifest.json", "runs/*/*/*
 def complete_scenario(incomplete: str) -> list[str]:
     """Shipped scenarios, and .toml files in the current folder."""
     shipped = (path.stem for path in SCENARIO_DIR.glob("*.toml"))
-    return _beginning(incomplete, [*sorted(shipped), *sorted(map(str, Path().glob("*.toml")))])
+    return _filter_by_prefix(incomplete, [*sorted(shipped), *sorted(map(str, Path().glob("*.toml")))])
 
 
 def complete_policy(incomplete: str) -> list[str]:
@@ -23,21 +23,21 @@ def complete_policy(incomplete: str) -> list[str]:
     from drlctl.agents.tuning.rules import TUNED
 
     installed = (point.name for point in entry_points(group="drlctl.policies"))
-    return _beginning(incomplete, [*sorted((*HEURISTICS, *TUNED)), "learned", *installed])
+    return _filter_by_prefix(incomplete, [*sorted((*HEURISTICS, *TUNED)), "learned", *installed])
 
 
 def complete_model(incomplete: str) -> list[str]:
     """Models of the zoo and the user's own."""
-    from drlctl.runtime.models.registry import names
+    from drlctl.runtime.models.registry import list_names
 
-    return _beginning(incomplete, names())
+    return _filter_by_prefix(incomplete, list_names())
 
 
 def complete_bundle(incomplete: str) -> list[str]:
     """Bundles below runs/, the newest first."""
     manifests = [path for pattern in BUNDLE_PATTERNS for path in Path().glob(pattern) if path.with_name("weights.safetensors").exists()]
-    return _beginning(incomplete, [str(path.parent) for path in sorted(manifests, key=lambda path: -path.stat().st_mtime)])
+    return _filter_by_prefix(incomplete, [str(path.parent) for path in sorted(manifests, key=lambda path: -path.stat().st_mtime)])
 
 
-def _beginning(incomplete: str, names: list[str]) -> list[str]:
+def _filter_by_prefix(incomplete: str, names: list[str]) -> list[str]:
     return [name for name in names if name.startswith(incomplete)]

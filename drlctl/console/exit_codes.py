@@ -20,10 +20,10 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
-from drlctl.runtime.extras import EXTRAS, missing_extra
+from drlctl.runtime.extras import EXTRAS, make_extra_error
 from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.newer_data import UPGRADE
-from drlctl.runtime.text import printable_block
+from drlctl.runtime.text import make_printable_block
 
 OK = 0
 FAILURE = 1
@@ -57,14 +57,14 @@ _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
 def report(exc: BaseException) -> int:
     """Print the error and its fix on stderr, and return the exit code.  DRLCTL_DEBUG=1 adds the traceback."""
     if os.environ.get("DRLCTL_DEBUG", "") not in ("", "0"):
-        sys.stderr.write(printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n")
+        sys.stderr.write(make_printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n")
     if isinstance(exc, KeyboardInterrupt):
         return _print_error("interrupted", 128 + signal.SIGINT)
     if isinstance(exc, Terminated):
         return _print_error("ended by SIGTERM", 128 + signal.SIGTERM)
     if isinstance(exc, ModuleNotFoundError) and exc.name in EXTRAS["site"]:
-        exc = missing_extra("this command", "site")
-    message = printable_block(str(exc))
+        exc = make_extra_error("this command", "site")
+    message = make_printable_block(str(exc))
     if isinstance(exc, DrlctlError):
         hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")
         has_fix = UPGRADE in message or isinstance(exc, RoundFailed) or (isinstance(exc, PeerLost) and "`drlctl " in message)

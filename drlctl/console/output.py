@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from drlctl.experiments.output.report import Grid, Report
-from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrapped
+from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrap_line
 from drlctl.runtime.files import encode_json
-from drlctl.runtime.text import printable
+from drlctl.runtime.text import make_printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -30,7 +30,7 @@ REFRESH_PERIOD_S = 0.2
 def print_json(value: object) -> None:
     """Print an indented JSON value on stdout: structs, dicts, lists and numbers; floats that are not finite become null."""
     lines = encode_json(value).decode().split("\n")
-    sys.stdout.write("\n".join(map(printable, lines)))
+    sys.stdout.write("\n".join(map(make_printable, lines)))
     sys.stdout.flush()
 
 
@@ -44,7 +44,7 @@ def show(value: object, report: Report, *, wide: bool, as_json: bool) -> None:
 
 def print_line(value: object) -> None:
     """Print a JSON value on one line of stdout."""
-    sys.stdout.write(printable(msgspec.json.encode(value).decode()) + "\n")
+    sys.stdout.write(make_printable(msgspec.json.encode(value).decode()) + "\n")
     sys.stdout.flush()
 
 
@@ -60,8 +60,8 @@ def print_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, wid
 
 def note(*lines: str) -> None:
     """Print lines on stderr: wrapped on a terminal, with the time of day elsewhere."""
-    for text in map(printable, lines):
-        line = wrapped(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
+    for text in map(make_printable, lines):
+        line = wrap_line(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
         with contextlib.suppress(OSError):  # the log may be on a full disk
             sys.stderr.write(line + "\n")
             sys.stderr.flush()
@@ -91,7 +91,7 @@ class ProgressLine:
         since_s = time.monotonic() - self._last_at_s
         part = int(share * PLAIN_PARTS)
         if self._progress is not None:
-            self._progress.update(self._progress.task_ids[0], description=printable(step), completed=share)
+            self._progress.update(self._progress.task_ids[0], description=make_printable(step), completed=share)
             if since_s < REFRESH_PERIOD_S:
                 return
             self._progress.refresh()

@@ -33,7 +33,7 @@ class LoadedRelease:
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 
-    def ref(self) -> ReleaseRef:
+    def make_ref(self) -> ReleaseRef:
         """The release and the limit for drift, as a Rollout names them."""
         file = self.file
         return ReleaseRef(number=self.release.number, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=self.scenario.site.max_drift)
@@ -78,7 +78,9 @@ class Candidate:
     def begin_trial(self, state: TrialState | None = None) -> None:
         """Start the trial once the nodes are ready, or continue it from `state`."""
         models = [policy.cost_model for policy in self.loaded.policies.values()]
-        miss_costs = [objective.cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models]
+        miss_costs = [
+            objective.compute_cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models
+        ]
         self.trial = Trial(max(miss_costs), state)
 
     @property
@@ -113,7 +115,7 @@ class Candidate:
             comparer = self.loaded.comparers[model]
         else:
             comparer = self._tested[model]
-        cost = comparer.cost(ended)
+        cost = comparer.compute_cost(ended)
         if ended.status == "ok":
             cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)
             _, per_byte, per_joule = origin.observation.prices

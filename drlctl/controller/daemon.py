@@ -24,21 +24,21 @@ import numpy as np
 
 from drlctl.controller.file_server import FileServer
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.routes import page_routes
+from drlctl.controller.page.routes import make_page_routes
 from drlctl.controller.recorder import Recorder
 from drlctl.controller.release_keeper import ReleaseKeeper
 from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.shares import TimeShares
-from drlctl.controller.summary import with_devices
+from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import SILENT_S, Supervisor
 from drlctl.monitoring.health import blame
 from drlctl.monitoring.http_status import PagesConfig
-from drlctl.monitoring.systemd import notifying
+from drlctl.monitoring.systemd import notify_systemd
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.host.signals import stop_on_signals
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
@@ -64,7 +64,7 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
-from drlctl.site.folder import measured_dir
+from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.relay import Relay
@@ -103,10 +103,10 @@ class Daemon:
         self._page = ""
         self.metrics = Metrics(self.ready)
         self._registry = Registry(site)
-        self._recorder = Recorder(measured_dir(site))
+        self._recorder = Recorder(get_measured_dir(site))
         self._source = ReleaseSource(site)
         self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
-        self._rollout = self._supervisor.rollout()
+        self._rollout = self._supervisor.make_rollout()
         """The rollout that was last sent to the nodes."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
@@ -121,25 +121,25 @@ class Daemon:
         """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
         allow_open_files()
         with contextlib.ExitStack() as stack:
-            stack.enter_context(stopping_on_signals(self._stop))  # first, so that no signal interrupts the closing
+            stack.enter_context(stop_on_signals(self._stop))  # first, so that no signal interrupts the closing
             stack.callback(self._waker.close)
             stack.callback(self._source.close)
             stack.callback(self._releases.close)
             stack.callback(self._files.close)
             stack.callback(self._recorder.close)
-            page = page_routes(self._supervisor, self.ready)
+            page = make_page_routes(self._supervisor, self.ready)
             context = stack.enter_context(Context(str(self._keys)))
             router = stack.enter_context(
-                contextlib.closing(context.router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
+                contextlib.closing(context.open_router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
             )
             http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
-            self._page = _for_others(http.address)
+            self._page = _replace_wildcard(http.address)
             parent = Descriptor(0) if exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
             self._follow_members(router)
             announce({"ready": True, "address": router.address, "http": http.address, "policies": self._list_policies()})
-            stack.enter_context(notifying(self))
+            stack.enter_context(notify_systemd(self))
             gc.collect()
             gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
             self._loop(router, poller, parent)
@@ -161,7 +161,7 @@ class Daemon:
             "live": self.live(),
             "pid": os.getpid(),
             "policies": self._list_policies(),
-            "decisions": self.metrics.decisions.totals(),
+            "decisions": self.metrics.decisions.read_totals(),
             "problems": msgspec.to_builtins(list(dict.fromkeys(self._supervisor.find_problems(time.monotonic())))),
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "software": SOFTWARE_VERSION,
@@ -171,7 +171,7 @@ class Daemon:
     def exposition(self) -> bytes:
         """The content of /metrics."""
         self.metrics.set_policies(self._list_policies())
-        self.metrics.drift(self._supervisor.drift.values())
+        self.metrics.set_drift(self._supervisor.drift.values())
         self.metrics.set_goals(self._supervisor.goals)
         self.metrics.set_problems(self._supervisor.find_problems(time.monotonic()))
         return self.metrics.exposition()
@@ -215,13 +215,13 @@ class Daemon:
         )
         silent_clouds = clouds - holdings.list_heard(at_s - CLOUD_SILENT_S)
         self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, silent_clouds))
-        for change in self._registry.changes():
+        for change in self._registry.take_changes():
             self._send(router, *change)
         self._supervisor.forget(set(self._registry.members.removed))
         holdings.ahead = self._registry.members.ahead
         problems = [
             *self._registry.find_problems(holdings.list_heard()),
-            *(Problem("upgrade", "controller", text) for text in self._other_versions.sentences(at_s)),
+            *(Problem("upgrade", "controller", text) for text in self._other_versions.list_sentences(at_s)),
         ]
         assert router.gatekeeper is not None, "the router has keys"
         host, refused_at_s = router.gatekeeper.last_refusal
@@ -257,7 +257,7 @@ class Daemon:
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
             self._answer_member(router, holder, peer, message)
-        elif refusal := self._registry.refusal(holder, message):
+        elif refusal := self._registry.explain_refusal(holder, message):
             self._refuse(router, peer, message, refusal)
         elif isinstance(message, DeviceCall | DeviceAnswer):
             self._relay.forward(router, holder, peer, message, frames)
@@ -285,7 +285,7 @@ class Daemon:
         if (answer := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
             self._send(router, peer, answer)
         concerns_devices = isinstance(answer, Membership) and answer.tier != "device"
-        for change in self._registry.changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
+        for change in self._registry.take_changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
             self._send(router, *change)
         if isinstance(query, MembershipQuery) and query.number is not None:
             self._relay.connect(router, holder.name, peer)
@@ -293,7 +293,9 @@ class Daemon:
     def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
         """Reply to a report with the rollout.  A node without any release gets one, even if it is ahead of a restored controller."""
         self._registry.confirm(sender.device_id, report.condition.membership)
-        self._send_rollout(router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.rollout(sender))
+        self._send_rollout(
+            router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.make_rollout(sender)
+        )
         self._roll_out(router)
 
     def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout) -> None:
@@ -308,28 +310,28 @@ class Daemon:
 
     def _roll_out(self, router: Router) -> None:
         """Tell the nodes at once if the releases or the trial's turn have changed.  A change of releases is saved first."""
-        if (rollout := self._supervisor.rollout()) == self._rollout:
+        if (rollout := self._supervisor.make_rollout()) == self._rollout:
             return
         if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):
             self._releases.save()
             self._follow_members(router)
-            for key, connection in self._supervisor.holdings.servers():
+            for key, connection in self._supervisor.holdings.list_servers():
                 self._send_rollout(router, key, connection, rollout)
         self._rollout = rollout
         for key, device in self._supervisor.devices.items():
-            self._send_rollout(router, key, device.sender.connection, self._supervisor.rollout(device.sender))
+            self._send_rollout(router, key, device.sender.connection, self._supervisor.make_rollout(device.sender))
 
     def _report(self, request_id: int) -> ControllerReport:
         own = ControllerReport(
             request_id=request_id,
             pid=os.getpid(),
             stopping=self._is_stopping,
-            decisions=self.metrics.decisions.totals(),
+            decisions=self.metrics.decisions.read_totals(),
             page=self._page,
             software=SOFTWARE_VERSION,
             unconfirmed=self._registry.list_unconfirmed(),
         )
-        return with_devices(own, self._supervisor, self._ticked_at_s)
+        return add_devices(own, self._supervisor, self._ticked_at_s)
 
     def _refuse(self, router: Router, peer: bytes, message: Message, text: str) -> None:
         """Refuse a valid message that is not for a controller, if it has a request id."""
@@ -358,7 +360,7 @@ class Daemon:
         return {model: policy.digest for model, policy in self._supervisor.loaded.policies.items()}
 
 
-def _for_others(address: str) -> str:
+def _replace_wildcard(address: str) -> str:
     """The address of a page, with this host's name in place of one that means all its interfaces."""
     scheme, _, place = address.partition("://")
     if is_wildcard(address):

@@ -104,7 +104,7 @@ class FairLog(Generic[T]):
         else:
             del self._by_device[device]
 
-    def entries(self) -> list[T]:
+    def list_entries(self) -> list[T]:
         """A copy, the oldest first.  Any thread may call it."""
         numbered = [each for entries in self._by_device.copy().values() for each in entries.copy()]
         return [entry for _, entry in sorted(numbered, key=lambda each: each[0])]
@@ -131,7 +131,7 @@ class History:
         if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:
             step = self._step
             self._step = []
-            self._points.append(point_of(step))
+            self._points.append(compute_point(step))
         self._step.append(request)
         self.requests.add(device, request)
         self.latest.append(request)
@@ -142,7 +142,7 @@ class History:
         """An event has happened.  `device`: the one that has caused it, if any."""
         self.events.add(device, Event(self.clock(), text))
 
-    def recent(self) -> tuple[list[Request], float]:
+    def list_recent(self) -> tuple[list[Request], float]:
         """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time that they cover."""
         now_s = self.clock()
         latest = self.latest.copy()
@@ -152,21 +152,21 @@ class History:
             recent_s = RECENT_S
         return list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))), recent_s
 
-    def points(self) -> list[Point]:
+    def list_points(self) -> list[Point]:
         """The finished steps that had requests."""
         points = list(self._points)
         step = self._step.copy()
         now_s = self.clock()
         if step and step[0].at_s // STEP_S != now_s // STEP_S:
-            points.append(point_of(step))
+            points.append(compute_point(step))
         return [point for point in points if 0 <= now_s - point.at_s <= SPAN_S]
 
     def find(self, number: int) -> Request | None:
         """The request with this number, if it is still kept."""
-        return next((request for request in (*self.missed.entries(), *self.requests.entries()) if request.number == number), None)
+        return next((request for request in (*self.missed.list_entries(), *self.requests.list_entries()) if request.number == number), None)
 
 
-def point_of(requests: list[Request]) -> Point:
+def compute_point(requests: list[Request]) -> Point:
     """The figures of one or more requests."""
     latencies_s = [request.ended.latency_s for request in requests if request.ended.status == "ok"]
     p50_s, p95_s = np.quantile(latencies_s, (0.5, 0.95)).tolist() if latencies_s else (None, None)

@@ -77,7 +77,7 @@ class Holdings:
         reports = (heard.report for heard in self._nodes.copy().values())
         return sorted(reports, key=lambda report: (TIERS.index(report.tier), report.name))
 
-    def shown(self, present: int, candidate: int) -> tuple[tuple[NodeReport, ...], int]:
+    def choose_shown(self, present: int, candidate: int) -> tuple[tuple[NodeReport, ...], int]:
         """The reports for a RolloutView, and the number of other nodes that are behind.
 
         If they are too many, those of nodes that have an error or are behind come first, and then the servers.
@@ -98,7 +98,7 @@ class Holdings:
         """The names of the nodes that have reported since this time."""
         return {heard.report.name for heard in self._nodes.values() if heard.at_s >= since_s}
 
-    def servers(self) -> Iterator[tuple[str, bytes]]:
+    def list_servers(self) -> Iterator[tuple[str, bytes]]:
         """The ids and connections of edges and clouds."""
         return ((node_id, heard.connection) for (node_id, tier), heard in self._nodes.items() if tier != "device")
 
@@ -112,7 +112,7 @@ class Holdings:
             return [report.name for report in killed]
         return []
 
-    def without(self, number: int) -> list[NodeReport]:
+    def list_lacking(self, number: int) -> list[NodeReport]:
         """The nodes that do not hold this release."""
         return [report for report in self.reports if number not in report.release.held and report.name not in self.ahead]
 
@@ -126,7 +126,7 @@ class Holdings:
         self._awaited_since_s = at_s if self._awaited_since_s is None else self._awaited_since_s
         if self._started_at_s is None or at_s - self._started_at_s < GATHER_S:
             return False
-        late = self.without(number)
+        late = self.list_lacking(number)
         if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
             return True
         num_devices = sum(report.tier == "device" for report in self.reports)

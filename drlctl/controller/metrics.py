@@ -42,7 +42,7 @@ class _ByReason:
     def count(self, by: str, reason: str) -> None:
         (self._usual.get((by, reason)) or self._counter.labels(by, reason)).inc()
 
-    def totals(self) -> dict[str, int]:
+    def read_totals(self) -> dict[str, int]:
         """`by/reason` -> its count, unless that is 0."""
         (family,) = self._counter.collect()
         counts = [sample for sample in family.samples if sample.name.endswith("_total") and sample.value]
@@ -75,11 +75,11 @@ class Metrics:
         tested = "Releases: kept or rolled back after their trial, or refused untested"
         candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
-        self.drift(())
+        self.set_drift(())
         self.set_goals(())
         self.set_problems(())
 
-    def drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
+    def set_drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
         """Set the drift, given for each device."""
         self._devices.set(len(devices))
         for part in PARTS:

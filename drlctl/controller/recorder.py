@@ -106,7 +106,7 @@ class Recorder:
             self._is_failing = False
 
     def _append(self, device: str, model: str, requests: Sequence[Recorded]) -> None:
-        path = self._folder / _file_name(model) / (_file_name(device) + NEW)
+        path = self._folder / _make_file_name(model) / (_make_file_name(device) + NEW)
         if not path.exists() and not self._make_room(path.parent):
             self._left_out.add((device, model))
             return
@@ -131,22 +131,22 @@ class Recorder:
         return True
 
 
-def _file_name(name: str) -> str:
+def _make_file_name(name: str) -> str:
     """A safe and distinct file name for a device or a model, whose own name may have any characters."""
     return f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:40]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 
 def read_by_device(folder: Path, model: str, number: int) -> list[list[Recorded]]:
     """The last `number` requests for a model of each device that has any, the oldest first.  Damaged lines are skipped.  Raises OSError."""
-    found = (_last_requests(path, number) for path in sorted((folder / REQUESTS_NAME / _file_name(model)).glob(f"*{NEW}")))
+    found = (_read_last_requests(path, number) for path in sorted((folder / REQUESTS_NAME / _make_file_name(model)).glob(f"*{NEW}")))
     return [requests for requests in found if requests]
 
 
-def _last_requests(path: Path, number: int) -> list[Recorded]:
+def _read_last_requests(path: Path, number: int) -> list[Recorded]:
     found: list[Recorded] = []
     decoder = msgspec.json.Decoder(Recorded)
     for each in (path, path.with_suffix(OLD)):
-        for line in reversed(_end_of(each, (number - len(found)) * LINE_BYTES).splitlines()):
+        for line in reversed(_read_tail(each, (number - len(found)) * LINE_BYTES).splitlines()):
             try:
                 found.append(decoder.decode(line))
             except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -156,7 +156,7 @@ def _last_requests(path: Path, number: int) -> list[Recorded]:
     return found[::-1]
 
 
-def _end_of(path: Path, num_bytes: int) -> bytes:
+def _read_tail(path: Path, num_bytes: int) -> bytes:
     try:
         with open_regular(path, "rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - num_bytes))

@@ -35,7 +35,7 @@ class ReleaseKeeper:
         self._saved: RolloutState | None = None
         self._error = ""
         supervisor.restore(source.state)
-        if (resumed := _load(_Job(source.resumed, f"release {source.state.view.candidate}"))) is not None:
+        if (resumed := _load(_Job(source.load_resumed, f"release {source.state.view.candidate}"))) is not None:
             self._offer(*resumed)
 
     def close(self) -> None:
@@ -46,7 +46,7 @@ class ReleaseKeeper:
     def check(self) -> None:
         """Look for a new order."""
         try:
-            order = self._source.folder.last_order()
+            order = self._source.folder.read_last_order()
         except InvalidRelease as exc:
             self._warn(str(exc))
             order = None

@@ -54,7 +54,7 @@ class ReleaseSource:
     def _start_site(self) -> tuple[RolloutState, LoadedRelease]:
         """The state and the release to start with.  If the release in use is damaged, a newly ordered one replaces it."""
         state = self.folder.state()
-        order = self.folder.last_order()
+        order = self.folder.read_last_order()
         is_ordered = order is not None and order.id > state.order_id
         try:
             if state.view.present:
@@ -66,7 +66,7 @@ class ReleaseSource:
         number = order.number if order is not None else self.folder.numbers()[-1]
         return RolloutState(order_id=order.id if order is not None else 0, earlier=state.earlier), self.load(number)
 
-    def resumed(self) -> Proposal | None:
+    def load_resumed(self) -> Proposal | None:
         """The candidate from before the restart.  Raises like `load`."""
         if not self.state.view.candidate:
             return None
@@ -80,7 +80,7 @@ class ReleaseSource:
 
     def load(self, number: int) -> LoadedRelease:
         """A release of the folder, with its policies.  Raises InvalidRelease, InvalidBundle or InvalidProfile."""
-        stored = self.folder.read(number, Keyring(self._keys).signers())
+        stored = self.folder.read(number, Keyring(self._keys).read_signers())
         return LoadedRelease(stored, {model: self.folder.policy(stored.release, model) for model in stored.release.policies})
 
     def ordered(self, number: int, mode: RolloutMode) -> Proposal:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from drlctl.controller.history import Request
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.health import shorten_problems
-from drlctl.monitoring.route_map import route_map
+from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ControllerReport
 from drlctl.runtime.messages.route_map import RouteMap
@@ -19,18 +19,18 @@ REPORTED_DEVICES = 8
 """Most devices whose software `drlctl status` is told about."""
 
 
-def routes_of(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
+def map_routes(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
     """The routes of all devices, and where these requests went.  Any thread may call it."""
     sent = defaultdict[str, Counter[str]](Counter)
     for request in requests:
         sent[request.device][request.ended.route] += 1
-    return route_map({device.name: device.report.routes for device in supervisor.devices.copy().values()}, sent)
+    return build_route_map({device.name: device.report.routes for device in supervisor.devices.copy().values()}, sent)
 
 
-def with_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -> ControllerReport:
+def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -> ControllerReport:
     """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
-    routes = routes_of(supervisor, supervisor.history.recent()[0])
+    routes = map_routes(supervisor, supervisor.history.list_recent()[0])
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),

@@ -28,7 +28,7 @@ from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
 from drlctl.controller.trial import TrialState, Verdict
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
-from drlctl.envs.cost.speeds import reported_speeds
+from drlctl.envs.cost.speeds import read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.host.logs import log_state
@@ -106,27 +106,27 @@ class Supervisor:
         present = self.loaded.release
         candidate = self._candidate
         number = candidate.number if candidate is not None else 0
-        nodes, num_more_behind = self.holdings.shown(present.number, number)
+        nodes, num_more_behind = self.holdings.choose_shown(present.number, number)
         return RolloutView(
             present=present.number,
             label=present.label,
             candidate=number,
             phase=candidate.phase if candidate is not None else "none",
-            news=self._progress(candidate) if candidate is not None else self._last_verdict,
+            news=self._describe_progress(candidate) if candidate is not None else self._last_verdict,
             nodes=nodes,
             num_nodes=len(self.holdings.reports),
             num_more_behind=num_more_behind,
         )
 
-    def _progress(self, candidate: Candidate) -> str:
+    def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.trial is None:
-            late = [node.name for node in self.holdings.without(candidate.number)]
-            return f"{candidate.name} is being fetched" + (f": it waits for {_listed(late)}" if late else "")
+            late = [node.name for node in self.holdings.list_lacking(candidate.number)]
+            return f"{candidate.name} is being fetched" + (f": it waits for {_join_names(late)}" if late else "")
         text = f"{candidate.name} is on trial: {candidate.trial.num_rounds} rounds are measured, and it needs {NUM_PAIRS} to {MAX_PAIRS}"
         if not self.devices:
             return f"{text}; it waits for a device"
         if candidate.silent:
-            return f"{text}; it waits for requests on {_listed(candidate.silent)}"
+            return f"{text}; it waits for requests on {_join_names(candidate.silent)}"
         return text
 
     @property
@@ -141,7 +141,7 @@ class Supervisor:
             if at_s - self.limited_at_s[limit] < TOLD_S:
                 problems.append(Problem("limit", "controller", f"{NOT_FOLLOWED}: {reason}"))
         if (candidate := self._candidate) is not None and at_s - max(self._offered_at_s, candidate.counted_at_s) > STUCK_S:
-            problems.append(Problem("release", "controller", f"{self._progress(candidate)}; check them, or run `drlctl rollback`"))
+            problems.append(Problem("release", "controller", f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`"))
         elif self._has_failed:
             problems.append(
                 Problem(
@@ -182,16 +182,16 @@ class Supervisor:
 
     # ------------------------------------------------------------ rollouts, questions and reports
 
-    def rollout(self, sender: Sender | None = None) -> Rollout:
+    def make_rollout(self, sender: Sender | None = None) -> Rollout:
         """The releases for a node; without `sender`, for a device that takes part in trials."""
-        present = self.loaded.ref()
+        present = self.loaded.make_ref()
         if (candidate := self._candidate) is None:
             return Rollout(present=present)
         turn = candidate.trial.turn if candidate.trial is not None else None
         if sender is not None and candidate.trial is not None:
             device = self.devices.get(sender.device_id)
-            turn = candidate.trial.turn_of(device.name) if device is not None else None
-        return Rollout(present=present, candidate=candidate.loaded.ref(), turn=turn)
+            turn = candidate.trial.get_turn(device.name) if device is not None else None
+        return Rollout(present=present, candidate=candidate.loaded.make_ref(), turn=turn)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
@@ -235,11 +235,11 @@ class Supervisor:
         number = self.loaded.release.number
         if self._candidate is not None:
             if killed := self.holdings.find_killed(self._candidate.number):
-                self._fail(self._candidate, "withdrawn", f"on {_listed(killed)}, {KILLS.format(self._candidate.number)}")
+                self._fail(self._candidate, "withdrawn", f"on {_join_names(killed)}, {KILLS.format(self._candidate.number)}")
         elif self._previous is not None and self._now_s - self._used_at_s < GUARDED_S and (killed := self.holdings.find_killed(number)):
             back = Candidate(self._previous, self.loaded, "back")
             self._use(back)
-            self._fail(back, "in use again", f"on {_listed(killed)}, {KILLS.format(number)}")
+            self._fail(back, "in use again", f"on {_join_names(killed)}, {KILLS.format(number)}")
 
     def _fail(self, candidate: Candidate, result: str, reason: str) -> None:
         self._end(candidate, result, reason, "warning")
@@ -279,15 +279,15 @@ class Supervisor:
                 if candidate.loaded.find_policy(origin):
                     loaded = candidate.loaded
             comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(iter(loaded.comparers.values()))
-            cost = comparer.cost(ended)
-            shown_cost = cost if ended.correct is None else comparer.cost(ended, by_label=True)
+            cost = comparer.compute_cost(ended)
+            shown_cost = cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
             self._metrics.cost.observe(shown_cost)
             if origin is None:
                 self.history.add(device.name, ended, shown_cost)
                 continue
             self._metrics.decisions.count(ended.decided_by, origin.reason)
             observation = origin.observation
-            speeds = reported_speeds(report.nodes, observation.version)
+            speeds = read_reported_speeds(report.nodes, observation.version)
             policy = loaded.find_policy(origin)
             self.history.add(device.name, ended, shown_cost, origin, policy and DecisionBasis(policy, speeds, report.drift))
             in_use = self.loaded.policies.get(observation.model)
@@ -390,5 +390,5 @@ class Supervisor:
         self.history.note(f"{text}: {value}", device)
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")

@@ -84,7 +84,7 @@ class Trial:
         """The present turn."""
         return TrialTurn(number=self.state.turn, is_candidates=is_candidates(self.state.turn))
 
-    def turn_of(self, device: str) -> TrialTurn | None:
+    def get_turn(self, device: str) -> TrialTurn | None:
         """The present turn, or None if this device does not take part.  A device that the candidate has harmed stays out."""
         turn = self.turn
         for voter in self.state.voters.get(device, {}).values():
@@ -108,7 +108,7 @@ class Trial:
         voter.num_in_turn += turn == self.state.turn
         if voter.is_done:
             return
-        cost = _limited(cost, self._highest_cost)
+        cost = _clip_cost(cost, self._highest_cost)
         tries_candidate = is_candidates(turn)
         (voter.unfinished.candidate if tries_candidate else voter.unfinished.present).add(cost, has_failed=has_failed)
         voter.num_decided += tries_candidate and is_decided
@@ -131,15 +131,15 @@ class Trial:
             if device not in state.voters:
                 state.voters[device] = {NO_MODEL: Voter(measured_at_s=state.now_s)}
         if self._is_turn_over():
-            self._next_turn()
+            self._begin_next_turn()
         votes = []
         rounds = []
         for voters in state.voters.values():
-            if counted := [voter for voter in voters.values() if not self._is_overdue(voter) or self._vote_of(voter) is not None]:
-                votes.append(min(map(self._vote_of, counted), key=_rank_vote))
+            if counted := [voter for voter in voters.values() if not self._is_overdue(voter) or self._get_vote(voter) is not None]:
+                votes.append(min(map(self._get_vote, counted), key=_rank_vote))
                 rounds.append(min(len(voter.pairs) for voter in counted))
         self.num_rounds = statistics.median_low(rounds or [0])
-        if at_s - self._started_at_s >= GATHER_S and (majority := majority_of(votes)) is not None:
+        if at_s - self._started_at_s >= GATHER_S and (majority := find_majority(votes)) is not None:
             state.verdict = Verdict("accepted" if majority.is_for else "rolled_back", majority.reason)
 
     def _is_turn_over(self) -> bool:
@@ -155,7 +155,7 @@ class Trial:
                 finished.append(num_requests >= TURN_REQUESTS or (is_tried and needs_pause))
         return 2 * sum(finished) > len(finished)
 
-    def _next_turn(self) -> None:
+    def _begin_next_turn(self) -> None:
         state = self.state
         state.turn += 1
         state.turn_began_at_s = state.now_s
@@ -168,7 +168,7 @@ class Trial:
     def _is_overdue(self, voter: Voter) -> bool:
         return self.state.now_s - voter.measured_at_s > PATIENCE_S
 
-    def _vote_of(self, voter: Voter) -> Vote | None:
+    def _get_vote(self, voter: Voter) -> Vote | None:
         """The voter's vote, which is final after PATIENCE_S without a measurement.  With no vote and hardly any requests, it abstains."""
         if not self._is_overdue(voter):
             return voter.vote
@@ -186,7 +186,7 @@ def _rank_vote(vote: Vote | None) -> int:
     return 1 if vote.is_for else -1 - vote.is_final
 
 
-def majority_of(votes: list[Vote | None]) -> Vote | None:
+def find_majority(votes: list[Vote | None]) -> Vote | None:
     """The side that has won; None if that is open.  `votes` has None for each device that is still measuring."""
     in_favour = [vote for vote in votes if vote is not None and vote.is_for]
     against = [vote for vote in votes if vote is not None and not vote.is_for]
@@ -211,7 +211,7 @@ def is_candidates(turn: int) -> bool:
     return place == (chosen if round_number % 2 else ROUND_TURNS - 1 - chosen)
 
 
-def _limited(cost: float, highest: float) -> float:
+def _clip_cost(cost: float, highest: float) -> float:
     """The cost clipped to [0, `highest`].  NaN counts as the highest."""
     if cost < highest:
         return max(cost, 0.0)

@@ -137,14 +137,14 @@ class Voter(msgspec.Struct, kw_only=True):
             self.pairs.append(pair)
             self.measured_at_s = at_s
             self.num_reported = 0
-            self.vote = trial_vote(self.pairs, at_s)
+            self.vote = compute_vote(self.pairs, at_s)
         elif self.num_reported >= LEFT_OUT_REQUESTS:
             self.vote = Vote(False, "its policy fails, is too slow, or chooses what is not allowed; the log of the device says which")
         self.unfinished = TurnPair()
         self.num_decided = 0
 
 
-def trial_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
+def compute_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     """The vote on measured pairs; None if more are needed."""
     if len(pairs) < EARLY_PAIRS:
         return None
@@ -152,13 +152,15 @@ def trial_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     costs = [(pair.present.mean_cost, pair.candidate.mean_cost) for pair in pairs]
     if is_final:  # doubt no longer delays the vote, so one outage must not decide it
         costs = sorted(costs, key=lambda both: both[1] - both[0])[1:-1]
-    present, candidate, error = _compared(costs)
+    present, candidate, error = _compare_means(costs)
     reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
     if candidate > present * (1 + EARLY_TOLERANCE) + T_999 * error:
         return Vote(False, reason)
     if len(pairs) < NUM_PAIRS:
         return None
-    failed, now_failed, failed_error = _compared([(_failed_share(pair.present), _failed_share(pair.candidate)) for pair in pairs])
+    failed, now_failed, failed_error = _compare_means(
+        [(_compute_failed_share(pair.present), _compute_failed_share(pair.candidate)) for pair in pairs]
+    )
     if now_failed > failed + T_999 * failed_error:
         return Vote(False, f"{now_failed:.1%} of its requests fail, against {failed:.1%}", is_final)
     is_for = candidate <= present * (1 + TOLERANCE)
@@ -168,12 +170,12 @@ def trial_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     return Vote(is_for, reason, is_final)
 
 
-def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+def _compare_means(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
     """The means of both sides, and the standard error of their difference."""
     present, candidate = map(statistics.fmean, zip(*pairs, strict=True))
     squares = sum((new - old - (candidate - present)) ** 2 for old, new in pairs)
     return present, candidate, math.sqrt(squares / (len(pairs) - 1) / len(pairs))
 
 
-def _failed_share(totals: Totals) -> float:
+def _compute_failed_share(totals: Totals) -> float:
     return totals.num_failed / totals.num_requests

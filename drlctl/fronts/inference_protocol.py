@@ -21,7 +21,7 @@ import numpy as np
 from drlctl.client.request_inputs import Data
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES, TensorType
-from drlctl.runtime.errors import InvalidInput, InvalidTensor, unknown_name
+from drlctl.runtime.errors import InvalidInput, InvalidTensor, describe_unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 MAX_TEXTS = 65_536
@@ -76,18 +76,18 @@ class EncodedOutputs(NamedTuple):
     """The binary tensors that follow the JSON."""
 
 
-def metadata(manifest: Manifest) -> dict[str, object]:
+def describe_model(manifest: Manifest) -> dict[str, object]:
     """The protocol's metadata of a model.  A model that a user has added has the inputs and outputs of its file."""
     return {
         "name": manifest.model,
         "versions": [manifest.version],
         "platform": "drlctl",
-        "inputs": [_described(each) for each in manifest.own_inputs or manifest.input_types],
-        "outputs": [_described(each) for each in manifest.output_types],
+        "inputs": [_describe_tensor(each) for each in manifest.own_inputs or manifest.input_types],
+        "outputs": [_describe_tensor(each) for each in manifest.output_types],
     }
 
 
-def _described(tensor: TensorType) -> dict[str, Any]:
+def _describe_tensor(tensor: TensorType) -> dict[str, Any]:
     if tensor.shape is None:
         shape = [-1]
     else:
@@ -101,7 +101,7 @@ def describe_config(manifest: Manifest) -> dict[str, object]:
     exported = {"args": {"dynamic": bool(first_axis)}, **manifest.metadata}  # older files of Ultralytics lack `args`
 
     def describe(tensor: TensorType) -> dict[str, object]:
-        name, datatype, shape = _described(tensor).values()
+        name, datatype, shape = _describe_tensor(tensor).values()
         return {"name": name, "data_type": f"TYPE_{datatype.replace(BYTES, 'STRING')}", "dims": shape[first_axis:]}
 
     return {
@@ -127,7 +127,7 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
     request = _decode(_quote_not_finite(bytes(text)), InferenceRequest, "the request")
     for wanted in request.outputs or ():
         if wanted.name not in manifest.output_names:
-            raise InvalidInput(unknown_name("output", wanted.name, manifest.output_names))
+            raise InvalidInput(describe_unknown_name("output", wanted.name, manifest.output_names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
     names = [given.name for given in request.inputs]
@@ -161,16 +161,16 @@ def _quote_not_finite(text: bytes) -> bytes:
 
 def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:
     if given.datatype not in DATATYPES:
-        raise InvalidInput(unknown_name("datatype", given.datatype, DATATYPES))
+        raise InvalidInput(describe_unknown_name("datatype", given.datatype, DATATYPES))
     if (binary is None) == (not given.data):
         raise InvalidInput(f"input {given.name!r} needs either `data` or the parameter `binary_data_size`")
     if given.datatype == BYTES and takes_files:
         return _read_file(given, binary)
     try:
         if given.datatype == BYTES:
-            values = _texts(_texts_of_json(given) if binary is None else [each.decode() for each in _elements(binary)])
+            values = _pack_texts(_read_json_texts(given) if binary is None else [each.decode() for each in _split_elements(binary)])
         elif binary is None:
-            values = _numbers_of_json(given, np.dtype(DATATYPES[given.datatype]))
+            values = _read_json_numbers(given, np.dtype(DATATYPES[given.datatype]))
         else:
             values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
         if values.size != math.prod(given.shape):
@@ -187,7 +187,7 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
     if binary is None:
         files = _decode(given.data, list[str], f"input {given.name!r}")
     else:
-        files = _elements(binary)
+        files = _split_elements(binary)
     if len(files) != 1 or math.prod(given.shape) != 1:
         raise InvalidTensor(f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the shape {list(given.shape)}")
     try:
@@ -198,7 +198,7 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
         raise InvalidTensor(f"input {given.name!r} must have its file in Base64: {exc}") from exc
 
 
-def _texts_of_json(given: _Input) -> list[Any]:
+def _read_json_texts(given: _Input) -> list[Any]:
     """The values of a flat or nested list, in their order.  Raises ValueError."""
     text = bytes(given.data)
     if text.count(b"[") + text.count(b"{") > 2 * MAX_TEXTS:  # each would take 60 bytes
@@ -209,7 +209,7 @@ def _texts_of_json(given: _Input) -> list[Any]:
     return values
 
 
-def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
+def _read_json_numbers(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
     """The numbers of a flat or nested list, parsed without building the inner lists.  Raises ValueError or ArithmeticError."""
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
     values = _decode(flat, list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
@@ -217,7 +217,7 @@ def _numbers_of_json(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
         return np.array(values, dtype)
 
 
-def _texts(values: list[Any]) -> np.ndarray:
+def _pack_texts(values: list[Any]) -> np.ndarray:
     """Pack texts into an array, in which each takes as much memory as the longest.  Raises ValueError."""
     if not all(isinstance(value, str) and "\0" not in value for value in values):
         raise ValueError("it has a value that is no text, or a text with a NUL character")
@@ -226,7 +226,7 @@ def _texts(values: list[Any]) -> np.ndarray:
     return np.array(values, np.str_)
 
 
-def _elements(binary: memoryview) -> list[bytes]:
+def _split_elements(binary: memoryview) -> list[bytes]:
     elements: list[bytes] = []
     while binary:
         end = 4 + int.from_bytes(binary[:4], "little")
@@ -260,7 +260,9 @@ def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest 
             has_classes = wanted.name == manifest.output_names[reading.outputs[0]]
             if reading.is_binary and has_classes:
                 tensor = reading.expand_scores(tensor.reshape(-1, 1))
-            tensor = _classification(tensor, parameters.classification, manifest.classes if has_classes else (), _takes_batches(manifest))
+            tensor = _format_top_classes(
+                tensor, parameters.classification, manifest.classes if has_classes else (), _takes_batches(manifest)
+            )
         datatype = BYTES if tensor.dtype.kind == "U" else DATATYPE_NAMES[tensor.dtype.name]
         described: dict[str, object] = {"name": wanted.name, "datatype": datatype, "shape": tensor.shape}
         if all_binary or parameters.binary_data:
@@ -274,7 +276,7 @@ def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest 
     return encoded
 
 
-def _classification(tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool) -> np.ndarray:
+def _format_top_classes(tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool) -> np.ndarray:
     """The largest values as `value:index:name`, str [count]; [N, count] for a batch."""
     if tensor.dtype.kind == "U" or not tensor.size:
         raise InvalidInput(f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}")

@@ -8,7 +8,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 
-def findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
+def report_findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
     """The classes or objects, or the outputs of another kind of model, and the parts of the input that the model did not get."""
     if manifest.answer in (CLASS, LABELS, BOXES):
         outputs = {}
@@ -24,7 +24,7 @@ def findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
     }
 
 
-def how_computed(answer: Answer) -> dict[str, str | float | bool]:
+def report_computation(answer: Answer) -> dict[str, str | float | bool]:
     """Where, how and how fast the answer was computed.  A repeated answer has no decision."""
     outcome = answer.outcome
     decision = outcome.decision

@@ -8,7 +8,7 @@ from contextlib import closing
 from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
 from drlctl.client.submitter import RequestOptions
-from drlctl.fronts.summary import findings, how_computed
+from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.video import VideoFrame, follow_frames
@@ -35,4 +35,4 @@ def _answer(client: Client, manifest: Manifest, frame: VideoFrame, options: Requ
         return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}
     except PeerLost as exc:
         return {"status": "peer_lost", "error": str(exc)}
-    return {"status": "ok", **findings(answer, manifest), **how_computed(answer)}
+    return {"status": "ok", **report_findings(answer, manifest), **report_computation(answer)}

@@ -39,7 +39,7 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
     """
     path = keys / "http.pem"
     all_hosts = {*hosts, socket.gethostname(), *hosts_for_others(), "localhost", "127.0.0.1"}
-    names = {_subject(host) for host in all_hosts if host and host.isascii()}
+    names = {_make_subject(host) for host in all_hosts if host and host.isascii()}
     secret = hashlib.sha256(b"drlctl certificates\n" + Keyring(keys).own.curve_secret).digest()
     signer = ec.derive_private_key(int.from_bytes(secret[:31]), ec.SECP256R1())
     if path.is_symlink() or _may_stay(path, signer, names):
@@ -95,7 +95,7 @@ def _make_certificates(signer: ec.EllipticCurvePrivateKey, names: set[x509.Gener
     return authority.sign(signer, hashes.SHA256()).public_bytes(pem), server.sign(signer, hashes.SHA256()).public_bytes(pem) + secret
 
 
-def _subject(host: str) -> x509.GeneralName:
+def _make_subject(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from drlctl.runtime.messages import DeviceReport, NodeReport, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
 from drlctl.runtime.messages.route_map import SILENT
-from drlctl.runtime.protocol.identity import other_version_text
+from drlctl.runtime.protocol.identity import describe_other_version
 
 MAX_OF_KIND = 3
 
@@ -55,7 +55,7 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
         for model, version in nodes[0].versions.items():
             if model in node.versions and node.lacks(model, version):
                 yield blame(
-                    "release", name, f"does not use the {node.tier}: {other_version_text('it', model, node.versions[model], version)}"
+                    "release", name, f"does not use the {node.tier}: {describe_other_version('it', model, node.versions[model], version)}"
                 )
 
 

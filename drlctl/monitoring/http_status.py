@@ -110,7 +110,7 @@ class HttpStatus:
         host, _ = parse_host_port(address)
         waiting: set[tuple[str, int]] = set()
         trusted: set[object] = set()
-        app = _pages(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
+        app = _build_app(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
         self._server = HttpServer(address, app, certificate, waiting, trusted)
         self.address = self._server.address
 
@@ -119,18 +119,18 @@ class HttpStatus:
         self._server.close()
 
 
-def packaged(package: str | None, name: str) -> bytes:
+def read_packaged(package: str | None, name: str) -> bytes:
     """The content of a file in a package."""
     assert package is not None, "the caller is a module of a package"
     return resources.files(package).joinpath(name).read_bytes()
 
 
-def file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
+def make_file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
     """A route that serves fixed content, such as a file of a web page."""
     return lambda _: Response(content, headers=PAGE_HEADERS, media_type=media_type)
 
 
-def api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+def make_api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
     """An error response in the format of the Open Inference Protocol."""
     headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
     return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
@@ -143,20 +143,20 @@ async def _call_api(api: Api, waiting: set[tuple[str, int]], request: Request) -
     try:
         return await api(request)
     except asyncio.CancelledError:  # by the server, at its end
-        return api_error(503, "the server is stopping")
+        return make_api_error(503, "the server is stopping")
     finally:
         waiting.discard(client)
 
 
-def _text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+def _make_text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
     return PlainTextResponse(f"{text}\n", status, headers)
 
 
-def _pages(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
+def _build_app(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
     own_names = ("localhost", host.lower(), socket.gethostname().lower())
     pages: Routes = {
-        "/livez": lambda _: _health(health.live(), "the main loop hangs"),
-        "/readyz": lambda _: _health(health.ready(), "starting, stopping or hanging"),
+        "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
+        "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping or hanging"),
         "/metrics": lambda _: Response(health.exposition(), media_type=METRICS),
         "/status": lambda _: JSONResponse(health.status()),
         **more,
@@ -165,14 +165,14 @@ def _pages(health: Health, token: str, trusted: set[object], host: str, more: Ro
     def answer(request: Request) -> Response | Awaitable[Response]:
         path = request.scope["path"]  # `request.url` depends on the header Host
         is_api = api is not None and (path == "/v2" or path.startswith("/v2/"))
-        route, error = (api, api_error) if is_api else (pages.get(path), _text_error)
+        route, error = (api, make_api_error) if is_api else (pages.get(path), _make_text_error)
         if route is None:
             return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
         if not is_api and request.method not in ("GET", "HEAD"):
             return error(405, f"expected GET, got {request.method}", {"Allow": "GET, HEAD"})
         if path in PUBLIC:
             return route(request)
-        if token and not hmac.compare_digest(_given_token(request), token.encode()):
+        if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
             asks_browser = path in more and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
             return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
@@ -216,7 +216,7 @@ def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
     return True
 
 
-def _given_token(request: Request) -> bytes:
+def _read_given_token(request: Request) -> bytes:
     """The bearer token, or the password for which a browser has asked its user; empty without one."""
     scheme, _, value = request.headers.get("authorization", "").partition(" ")
     if scheme != "Basic":
@@ -229,7 +229,7 @@ def _given_token(request: Request) -> bytes:
         return b""
 
 
-def _health(good: bool, otherwise: str) -> Response:
+def _answer_probe(good: bool, otherwise: str) -> Response:
     if good:
         return PlainTextResponse("ok\n")
     return PlainTextResponse(f"{otherwise}\n", 503)

@@ -59,7 +59,7 @@ class NodeMetric(msgspec.Struct, frozen=True):
     """Label -> its values; empty if they depend on the system."""
     read: Callable[[StatusReport], Samples]
 
-    def family(self, report: StatusReport) -> Metric:
+    def build_family(self, report: StatusReport) -> Metric:
         """The metric with its values."""
         family = Metric(self.name.removesuffix("_total"), self.meaning, self.kind)
         for values, value in self.read(report):
@@ -79,14 +79,14 @@ def _add_histogram(family: Metric, latencies: LatencyCounts) -> None:
     family.add_sample(f"{family.name}_sum", {}, latencies.total_s)
 
 
-def _result_counts(report: StatusReport) -> Samples:
+def _count_results(report: StatusReport) -> Samples:
     counters = report.counters
     for result in RESULTS:
         number = counters.get("results" if result == "ok" else f"failed_{result}", 0)
         yield (result,), number + (counters.get("bad_input", 0) if result == "bad_input" else 0)
 
 
-def _one(value: float) -> Samples:
+def _wrap_value(value: float) -> Samples:
     """A metric without labels."""
     return (((), value),)
 
@@ -104,35 +104,35 @@ NODE_METRICS = (
         "gauge",
         "1 while the node accepts requests, 0 while it stops",
         {},
-        lambda report: _one(not report.stopping),
+        lambda report: _wrap_value(not report.stopping),
     ),
     NodeMetric(
         "drlctl_node_requests_total",
         "counter",
         "Requests that have ended on this node.  A request that two nodes handle counts on both",
         {"result": RESULTS},
-        _result_counts,
+        _count_results,
     ),
     NodeMetric(
         "drlctl_node_waiting_requests",
         "gauge",
         "Requests that wait for the processor",
         {},
-        lambda report: _one(report.telemetry[0].num_waiting),
+        lambda report: _wrap_value(report.telemetry[0].num_waiting),
     ),
     NodeMetric(
         "drlctl_node_backlog_seconds",
         "gauge",
         "Expected wait of a new request for a worker; 0 while one is idle",
         {},
-        lambda report: _one(report.telemetry[0].backlog_s),
+        lambda report: _wrap_value(report.telemetry[0].backlog_s),
     ),
     NodeMetric(
         "drlctl_node_pace_ratio",
         "gauge",
         "Recent computing time over the time that the model's manifest predicts; missing while the node is idle",
         {},
-        lambda report: _one(report.telemetry[0].pace) if report.telemetry[0].pace else (),
+        lambda report: _wrap_value(report.telemetry[0].pace) if report.telemetry[0].pace else (),
     ),
     NodeMetric(
         "drlctl_node_model_loaded",
@@ -153,28 +153,28 @@ NODE_METRICS = (
         "gauge",
         "1 while the node above is reachable and accepts requests; missing if there is none",
         {},
-        lambda report: _one(len(report.telemetry) > 1) if report.links else (),
+        lambda report: _wrap_value(len(report.telemetry) > 1) if report.links else (),
     ),
     NodeMetric(
         "drlctl_node_upstream_bytes_per_second",
         "gauge",
         "Estimated rate of the link to the node above",
         {},
-        lambda report: _one(report.links[0].rate_bytes_per_s) if report.links else (),
+        lambda report: _wrap_value(report.links[0].rate_bytes_per_s) if report.links else (),
     ),
     NodeMetric(
         "drlctl_node_upstream_delay_seconds",
         "gauge",
         "Estimated delay of the link to the node above, one way",
         {},
-        lambda report: _one(report.links[0].delay_s) if report.links else (),
+        lambda report: _wrap_value(report.links[0].delay_s) if report.links else (),
     ),
     NodeMetric(
         "drlctl_node_upstream_outstanding_bytes",
         "gauge",
         "Bytes that are on their way to the node above",
         {},
-        lambda report: _one(report.links[0].outstanding_bytes) if report.links else (),
+        lambda report: _wrap_value(report.links[0].outstanding_bytes) if report.links else (),
     ),
     NodeMetric(
         "drlctl_node_events_total",
@@ -270,7 +270,7 @@ class NodeHealth:
         report = self._latest
         if report is not None:
             for metric in NODE_METRICS:
-                yield metric.family(report)
+                yield metric.build_family(report)
 
     def exposition(self) -> bytes:
         """The content of /metrics."""

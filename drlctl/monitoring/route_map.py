@@ -15,12 +15,12 @@ NAMED = 3
 _NUMBER = re.compile(r"(?<=\D)\d+$")
 
 
-def kind_of(name: str) -> str:
+def strip_number(name: str) -> str:
     """A node's name without its number: `camera` for `camera-12`."""
     return _NUMBER.sub("", name).rstrip("-_") or name
 
 
-def grouped(names: Iterable[str], key: Callable[[str], object] = kind_of) -> list[list[str]]:
+def group_names(names: Iterable[str], key: Callable[[str], object] = strip_number) -> list[list[str]]:
     """The names with equal keys, in the order of the first of each."""
     groups = defaultdict(list)
     for name in names:
@@ -28,16 +28,16 @@ def grouped(names: Iterable[str], key: Callable[[str], object] = kind_of) -> lis
     return list(groups.values())
 
 
-def label_of(names: Iterable[str]) -> str:
+def summarise_names(names: Iterable[str]) -> str:
     """A short label for a group of nodes, such as `48 x camera, phone`."""
-    kinds = grouped(names)
-    label = ", ".join(f"{len(same)} x {kind_of(same[0])}" if len(same) > 1 else same[0] for same in kinds[:NAMED])
+    kinds = group_names(names)
+    label = ", ".join(f"{len(same)} x {strip_number(same[0])}" if len(same) > 1 else same[0] for same in kinds[:NAMED])
     if kinds[NAMED:]:
         return f"{label} and {sum(map(len, kinds[NAMED:]))} more"
     return label
 
 
-def route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Mapping[str, int]]) -> RouteMap:
+def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Mapping[str, int]]) -> RouteMap:
     """`routes`: device -> its routes.  `sent`: device -> edge -> number of requests in the time of interest."""
     seen = defaultdict[str, list[RouteReport]](list)
     states: dict[str, frozenset[tuple[str, str]]] = {}
@@ -45,13 +45,13 @@ def route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Ma
         states[device] = frozenset((route.edge, route.state) for route in own if route.state in (IN_USE, SILENT))
         for route in own:
             seen[route.edge].append(route)
-    names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (kind_of(edge), len(edge), edge))
+    names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (strip_number(edge), len(edge), edge))
     total = _sum(sent, routes)
-    edges = [_combined(seen[name], total[name]) for name in names]
+    edges = [_merge_routes(seen[name], total[name]) for name in names]
     fastest = min((edge.slowdown for edge in edges if edge.slowdown), default=0.0)
-    groups = grouped(sorted(routes), lambda device: (kind_of(device), states[device]))
+    groups = group_names(sorted(routes), lambda device: (strip_number(device), states[device]))
     if len(groups) > MOST_GROUPS:
-        groups = sorted(grouped(sorted(routes), states.get), key=len, reverse=True)[:MOST_GROUPS]
+        groups = sorted(group_names(sorted(routes), states.get), key=len, reverse=True)[:MOST_GROUPS]
     return RouteMap(
         edges=tuple(
             MappedEdge(
@@ -61,7 +61,7 @@ def route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Ma
             )
             for edge in edges
         ),
-        groups=tuple(_devices(group, names, dict(states[group[0]]), _sum(sent, group)) for group in groups),
+        groups=tuple(_map_devices(group, names, dict(states[group[0]]), _sum(sent, group)) for group in groups),
         num_devices=len(routes),
     )
 
@@ -73,7 +73,7 @@ def _sum(sent: Mapping[str, Mapping[str, int]], devices: Iterable[str]) -> Count
     return total
 
 
-def _combined(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
+def _merge_routes(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
     states = {route.state for route in routes}
     state = next((best for best in (IN_USE, READY) if best in states), min(states))
     agreeing = [route for route in routes if route.state == state]
@@ -89,9 +89,9 @@ def _combined(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
     )
 
 
-def _devices(names: Sequence[str], edges: Sequence[str], states: Mapping[str, str], sent: Counter[str]) -> MappedDevices:
+def _map_devices(names: Sequence[str], edges: Sequence[str], states: Mapping[str, str], sent: Counter[str]) -> MappedDevices:
     return MappedDevices(
-        label=label_of(names),
+        label=summarise_names(names),
         num_devices=len(names),
         sent={edge: sent[edge] for edge in edges if sent[edge] or states.get(edge) == IN_USE},
         lost=tuple(edge for edge in edges if states.get(edge) == SILENT),

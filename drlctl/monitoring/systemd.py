@@ -33,14 +33,14 @@ def counts_as_started() -> bool:
 
 
 @contextlib.contextmanager
-def notifying(health: Health) -> Iterator[None]:
+def notify_systemd(health: Health) -> Iterator[None]:
     """Tell systemd when the process is ready, and reset its watchdog while the main loop runs.  Does nothing without systemd."""
     if not is_supervised():
         yield
         return
     notifier = _Notifier(os.environ["NOTIFY_SOCKET"])
     ended = threading.Event()
-    period_s = _watchdog_period_s()
+    period_s = _read_watchdog_period_s()
     _STARTED.clear()
 
     def watch() -> None:
@@ -64,7 +64,7 @@ def notifying(health: Health) -> Iterator[None]:
                 notifier.send("STOPPING=1")
 
 
-def _watchdog_period_s() -> float | None:
+def _read_watchdog_period_s() -> float | None:
     """Time between two resets of the watchdog; None if this process has none."""
     timeout_us = os.environ.get("WATCHDOG_USEC", "")
     pid = str(os.getpid())

@@ -53,7 +53,7 @@ class SentOutcome(NamedTuple):
     at_ns: int
 
 
-def steps_of(times: Breakdown, index: int = 0) -> SpanTree:
+def build_spans(times: Breakdown, index: int = 0) -> SpanTree:
     """The span of a request on the tier with this index.  It contains those of the tiers above.  Steps that took no time are left out."""
     tier = TIERS[index]
     on_device = tier == "device"
@@ -69,7 +69,7 @@ def steps_of(times: Breakdown, index: int = 0) -> SpanTree:
     }
     parts = [SpanTree(name, tier, duration_s) for name, duration_s in durations_s.items()]
     if index < len(LINKS):
-        above = steps_of(times, index + 1)
+        above = build_spans(times, index + 1)
         waited_s = max(0.0, times.transfer_s[index]) + above.duration_s
         parts.append(SpanTree(LINKS[index], tier, waited_s, SpanKind.CLIENT, (above,) if above.parts else ()))
     if on_device:
@@ -78,12 +78,12 @@ def steps_of(times: Breakdown, index: int = 0) -> SpanTree:
     return SpanTree(tier, tier, sum(part.duration_s for part in taken), SpanKind.SERVER, taken)
 
 
-def worst(ended: Iterable[SentOutcome], number: int) -> list[SentOutcome]:
+def select_worst(ended: Iterable[SentOutcome], number: int) -> list[SentOutcome]:
     """At most `number` requests: failed ones first, then the slowest."""
     return heapq.nlargest(number, ended, key=lambda one: (one.outcome.status != "ok", one.outcome.latency_s))
 
 
-def endpoint_of(url: str) -> str:
+def resolve_endpoint(url: str) -> str:
     """The URL with the standard path for traces, if it has no path.  Raises InvalidConfig."""
     expected = f"site.traces_url must be the URL of a receiver of OTLP over HTTP, like http://127.0.0.1:4318, got {url!r}"
     try:
@@ -106,10 +106,10 @@ class Traces:
         self._device = device
         self._max_per_s = max_per_s
         self._log_at_s = 0.0
-        exporter = OTLPSpanExporter(endpoint_of(url), timeout=EXPORT_TIMEOUT_S)
+        exporter = OTLPSpanExporter(resolve_endpoint(url), timeout=EXPORT_TIMEOUT_S)
         logging.getLogger(OTLPSpanExporter.__module__).addFilter(self._may_log)
         self._processor = BatchSpanProcessor(exporter, schedule_delay_millis=PERIOD_S * 1e3)
-        self._tracers = {tier: self._tracer(tier) for tier in TIERS}
+        self._tracers = {tier: self._make_tracer(tier) for tier in TIERS}
         self._waiting: deque[SentOutcome] = deque(maxlen=MAX_WAITING)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="traces", daemon=True)
@@ -132,7 +132,7 @@ class Traces:
         self._log_at_s = time.monotonic() + LOG_PERIOD_S
         return True
 
-    def _tracer(self, tier: Tier) -> Tracer:
+    def _make_tracer(self, tier: Tier) -> Tracer:
         provider = TracerProvider(resource=Resource.create({"service.name": f"drlctl-{tier}"}), shutdown_on_exit=False)
         provider.add_span_processor(self._processor)
         return provider.get_tracer("drlctl", version("drlctl"))
@@ -141,30 +141,30 @@ class Traces:
         is_last = False
         while not is_last:
             is_last = self._closed.wait(PERIOD_S)
-            for outcome, at_ns in worst([self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s):
-                root = steps_of(outcome.breakdown)
+            for outcome, at_ns in select_worst([self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s):
+                root = build_spans(outcome.breakdown)
                 if root.duration_s * 1e9 < at_ns:  # clients and nodes above can claim any duration, but no span starts before 1970
-                    self._record(root, at_ns - _ns(root), Context(), outcome)
+                    self._record(root, at_ns - _count_ns(root), Context(), outcome)
 
     def _record(self, step: SpanTree, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:
         """Record a span, with its parts in the middle of it.  `outcome`: only for the root."""
         span = self._tracers[step.tier].start_span(step.name, parent, step.kind, start_time=start_ns)
         if outcome is not None:
-            span.set_attributes({"drlctl.device": self._device, **_attributes(outcome)})
+            span.set_attributes({"drlctl.device": self._device, **_make_attributes(outcome)})
             if outcome.status != "ok":
                 span.set_status(StatusCode.ERROR, outcome.message)
-        at_ns = start_ns + (_ns(step) - sum(map(_ns, step.parts))) // 2
+        at_ns = start_ns + (_count_ns(step) - sum(map(_count_ns, step.parts))) // 2
         for part in step.parts:
             self._record(part, at_ns, set_span_in_context(span))
-            at_ns += _ns(part)
-        span.end(start_ns + _ns(step))
+            at_ns += _count_ns(part)
+        span.end(start_ns + _count_ns(step))
 
 
-def _ns(step: SpanTree) -> int:
+def _count_ns(step: SpanTree) -> int:
     return int(step.duration_s * 1e9)
 
 
-def _attributes(outcome: Outcome) -> dict[str, str | float]:
+def _make_attributes(outcome: Outcome) -> dict[str, str | float]:
     """The span attributes of a request.  They include neither its input nor its answer."""
     decision = outcome.decision
     values: dict[str, str | float | None] = {

@@ -10,20 +10,20 @@ from typing import NamedTuple
 
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.console.output import ProgressLine, note
-from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.monitoring.http_server import parse_host_port
-from drlctl.operate.joined_node import node_config
+from drlctl.operate.joined_node import make_node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
 from drlctl.runtime.files import write_json
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.transport.sockets import check_listen, from_this_host, host_of, is_wildcard, port_of, tcp_address
+from drlctl.runtime.transport.sockets import check_listen, format_tcp_address, from_this_host, is_wildcard, parse_host, parse_port
 from drlctl.site.description import (
     LABORATORY_KEYS,
     check_no_files,
@@ -36,8 +36,8 @@ from drlctl.site.description import (
     select_keys,
 )
 from drlctl.site.folder import NODE_NAME, is_served
-from drlctl.site.machine import Machine, NodeOptions, check_host, everywhere, own_key, read_machine, save_machine
-from drlctl.site.members import MEMBERS_NAME, Invitation, Members, changing_members, has_members, read_members
+from drlctl.site.machine import Machine, NodeOptions, check_host, ensure_own_key, make_wildcard_address, read_machine, save_machine
+from drlctl.site.members import MEMBERS_NAME, Invitation, Members, edit_members, has_members, read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import Token, encode_token
 
@@ -60,7 +60,7 @@ def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
             scenario = load_scenario(name)
             check_no_files("", format_description(scenario))
             return Change(models, scenario, [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings])
-        if name in shipped_scenarios() and (scenario := load_scenario(name)).model != name:
+        if name in list_shipped_scenarios() and (scenario := load_scenario(name)).model != name:
             return Change(models, scenario, list(settings))
     return Change(list(arguments), None, list(settings))
 
@@ -101,7 +101,7 @@ def plan_release(
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:
     """Make a site's folder, or update an existing one.  Non-empty arguments set the fields of Members.  Raises InvalidConfig."""
-    if listen and not port_of(listen):
+    if listen and not parse_port(listen):
         raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
     check_listen(listen, keys=str(folder))
     for host in hosts:
@@ -115,8 +115,11 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
     if not has_members(folder):
         if ReleaseFolder(folder).state().view.num_nodes:
             raise InvalidConfig(f"{folder} has lost {MEMBERS_NAME}: restore it from a backup")
-        write_json(folder / MEMBERS_NAME, Members(listen=everywhere(CONTROLLER_PORT), http=everywhere(PAGE_PORT).removeprefix("tcp://")))
-    with changing_members(folder) as members:
+        write_json(
+            folder / MEMBERS_NAME,
+            Members(listen=make_wildcard_address(CONTROLLER_PORT), http=make_wildcard_address(PAGE_PORT).removeprefix("tcp://")),
+        )
+    with edit_members(folder) as members:
         members.listen = listen or members.listen
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
@@ -133,7 +136,7 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
     policy = ModelPolicy(load_bundle(bundle))
     model = policy.cost_model.model
     releases = ReleaseFolder(folder)
-    number = releases.coming()[0] or releases.present()
+    number = releases.coming()[0] or releases.find_present()
     released = releases.read(number).release.policies if number else {}
     model_dirs = []
     if model not in released:
@@ -149,32 +152,32 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
     """Add a node on the controller's machine to the site, by default as an edge.  None if it was removed.  Raises InvalidConfig."""
     known = read_machine(folder / subfolder)
     try:
-        key = (own_key(folder / subfolder) if known is None else Keyring(folder / subfolder / "keys").own).public
+        key = (ensure_own_key(folder / subfolder) if known is None else Keyring(folder / subfolder / "keys").own).public
     except InvalidConfig as exc:
         raise InvalidConfig(
             f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that folder and `drlctl remove` its node"
         ) from exc
     controller_key = Keyring(folder / "keys").own.public
-    with changing_members(folder) as members:
+    with edit_members(folder) as members:
         if key in members.removed:
             return None
-        member = members.machine(key) or members.add(name, key, tier or "edge")
+        member = members.find_member(key) or members.add(name, key, tier or "edge")
         if tier not in (None, member.tier):
             raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start anew, remove {folder}")
         machine = Machine(
             controller_key=controller_key,
-            controller_host=host_of(from_this_host(members.listen)),
-            controller_port=port_of(members.listen),
-            membership=known.membership if known is not None else members.membership(member, controller_key),
-            options=(known.options if known is not None else NodeOptions()).changed(options),
+            controller_host=parse_host(from_this_host(members.listen)),
+            controller_port=parse_port(members.listen),
+            membership=known.membership if known is not None else members.make_membership(member, controller_key),
+            options=(known.options if known is not None else NodeOptions()).override(options),
         )
-        node_config(folder / subfolder, machine)
+        make_node_config(folder / subfolder, machine)
     if machine != known:
         save_machine(folder / subfolder, machine)
     return machine
 
 
-def page_address(members: Members) -> str:
+def format_page_address(members: Members) -> str:
     """The address of the live page, for a browser on another host."""
     host, port = parse_host_port(members.http)
     host = members.public_hosts[0] if is_wildcard(f"http://{members.http}") else host
@@ -183,24 +186,24 @@ def page_address(members: Members) -> str:
     return f"https://{host}:{port}"
 
 
-def edge_address(folder: Path, name: str) -> str:
+def find_edge_address(folder: Path, name: str) -> str:
     """The address at which other machines reach the site's edge of this name.  Raises InvalidConfig and InvalidInput."""
     members = read_members(folder)
     addresses = {
-        one.name: tcp_address((one.place.hosts or members.public_hosts)[0], one.place.port, one.key)
+        one.name: format_tcp_address((one.place.hosts or members.public_hosts)[0], one.place.port, one.key)
         for one in members.machines
         if one.tier == "edge" and one.place is not None
     }
     if name not in addresses:
-        raise InvalidInput(unknown_name("edge", name, list(addresses)))
+        raise InvalidInput(describe_unknown_name("edge", name, list(addresses)))
     return addresses[name]
 
 
-def new_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
+def issue_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
     """Issue a token for joining the site.  Returns it with the controller's record of it.  Raises InvalidConfig."""
-    seed = new_seed()
+    seed = generate_seed()
     invitation = Invitation(key=OwnKey(seed).public, tier=tier, expires_at_s=time.time() + valid_s, max_uses=max_uses)
-    with changing_members(folder) as members:
+    with edit_members(folder) as members:
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)
-    return encode_token(Token(tier, controller, members.public_hosts, port_of(members.listen), seed)), invitation
+    return encode_token(Token(tier, controller, members.public_hosts, parse_port(members.listen), seed)), invitation

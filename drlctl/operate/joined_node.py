@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from drlctl.monitoring.systemd import counts_as_started
 from drlctl.operate.node import serve
-from drlctl.runtime.config import named_files
+from drlctl.runtime.config import list_named_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.extras import require
 from drlctl.runtime.host.logs import log_state
@@ -25,8 +25,8 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import TierConfig, Topology
-from drlctl.runtime.training.access import TrainingAccess, allowed_names
-from drlctl.runtime.transport.sockets import is_local, port_of
+from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
+from drlctl.runtime.transport.sockets import is_local, parse_port
 from drlctl.site.description import parse_description
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
@@ -40,7 +40,7 @@ DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "c
 """The keys of a topology that no server reads."""
 
 
-def node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
+def make_node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
     """The configuration of a machine's node, with the site's description.  Raises InvalidConfig.
 
     Its servers and the address of its controller may change while it runs.
@@ -53,7 +53,7 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
         raise InvalidConfig(f"a {membership.tier} runs no node; for this option, join with the token of a device, an edge or a cloud")
     is_device = membership.tier == "device"
     listen = machine.listen
-    if not is_device and not port_of(listen):
+    if not is_device and not parse_port(listen):
         raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
     data = options.data or {}
     config = NodeConfig(
@@ -94,8 +94,8 @@ def node_config(folder: Path, machine: Machine, description: str = "") -> NodeCo
 
 def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] | None) -> Topology:
     """The part of the topology that a node reads: of other tiers, only the emulated speed.  `providers`: the operator's choice."""
-    for path in named_files(topology):
-        if path not in allowed_names():
+    for path in list_named_files(topology):
+        if path not in list_allowed_names():
             raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
     tiers = {name: topology.tier(name) for name in TIERS}
     changes: dict[str, object] = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
@@ -113,7 +113,7 @@ class SiteConfigurator:
         self._folder = member.folder
         self._machine = member.machine
         """The machine as it was when the process started."""
-        self.config = node_config(self._folder, self._machine)
+        self.config = make_node_config(self._folder, self._machine)
         self.number = 0
         self.is_outdated = False
         """Whether the process must start again."""
@@ -135,14 +135,14 @@ class SiteConfigurator:
 
     def fits(self, description: str) -> bool:
         """Whether this description gives the node its present configuration.  Raises DrlctlError if the node could not start with it."""
-        config = node_config(self._folder, self._machine, description)
+        config = make_node_config(self._folder, self._machine, description)
         if config.discover or config.announce:
             require("mdns")
         if config.traces_url:
             require("otel")
-            from drlctl.monitoring.traces import endpoint_of
+            from drlctl.monitoring.traces import resolve_endpoint
 
-            endpoint_of(config.traces_url)
+            resolve_endpoint(config.traces_url)
         return config == self.config
 
     @staticmethod
@@ -171,11 +171,11 @@ class SiteConfigurator:
             try:
                 return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
             except OtherConfiguration as other:
-                self.config = node_config(self._folder, self._machine, other.release.description)
+                self.config = make_node_config(self._folder, self._machine, other.release.description)
                 self.number = other.release.number
 
     def _serve(self, config: NodeConfig) -> int:
-        pages = pages_of(self._folder, self._machine)
+        pages = configure_pages(self._folder, self._machine)
         make_front = None
         if config.tier == "device" and pages is not None:
             from drlctl.fronts.http.front import HttpFront
@@ -189,7 +189,7 @@ class SiteConfigurator:
             return serve(config, pages, traces.add, make_front, configurator=self)
 
 
-def http_address(machine: Machine) -> str:
+def get_http_address(machine: Machine) -> str:
     """HOST:PORT of the node's pages; empty for none."""
     default = DEVICE_HTTP if machine.membership.tier == "device" else ""
     if machine.options.http is None:
@@ -197,9 +197,9 @@ def http_address(machine: Machine) -> str:
     return machine.options.http
 
 
-def pages_of(folder: Path, machine: Machine) -> PagesConfig | None:
+def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
     """The node's pages.  If other hosts can reach them, they have HTTPS and need the token.  Raises InvalidConfig."""
-    http = http_address(machine)
+    http = get_http_address(machine)
     if not http:
         return None
     from drlctl.monitoring.http_status import PagesConfig  # a server without pages starts sooner

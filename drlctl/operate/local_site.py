@@ -18,25 +18,25 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.console.output import note
 from drlctl.envs.live.system import LiveSystem, connect_live
-from drlctl.envs.live.training_job import job_access
+from drlctl.envs.live.training_job import build_job_access
 from drlctl.envs.scenario import Scenario
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
-from drlctl.operate.services import controller_unit, node_unit, start_unit
+from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
 from drlctl.policy.choosers import allow_policy, name_chooser
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.config import named_files
+from drlctl.runtime.config import list_named_files
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import ensure_models
-from drlctl.runtime.node.config import NodeConfig, node_configs
+from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.node.launch import RunningNodes, check_fits_host
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.access import ALLOW_VARIABLE, allowed_names
+from drlctl.runtime.training.access import ALLOW_VARIABLE, list_allowed_names
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.folder import NODE_NAME
 from drlctl.site.machine import NodeOptions
-from drlctl.site.members import changing_members
+from drlctl.site.members import edit_members
 
 CONNECT_S = 10.0
 """Longest wait for the devices to reach the cloud.  They serve without it, and an emulated link may begin with an outage."""
@@ -71,15 +71,15 @@ def launch_site(
         folder = folder or nodes.directory
         nodes.keys = str(folder / "keys")
         prepare_site(folder, f"tcp://127.0.0.1:{find_free_port()}", f"127.0.0.1:{find_free_port()}")
-        with changing_members(folder) as members:
+        with edit_members(folder) as members:
             members.has_open_pages = True
         choosers = dict.fromkeys(scenario.models, name_chooser(chooser))
         publish(folder, ensure_models(scenario.models), policies, description=scenario, choosers=choosers, tell=note)
-        nodes.processes["controller"] = start_unit(controller_unit(folder), logs or folder)
+        nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 
         options = _allow_scenario(scenario, chooser)
-        first_device = scenario.topology.names("device")[0]
-        for planned in node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
+        first_device = scenario.topology.list_names("device")[0]
+        for planned in make_node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
             home = folder / f"{NODE_NAME}-{planned.name}"
             own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")
             if planned.tier == "device" and scenario.topology.num_edges > 1:
@@ -90,7 +90,7 @@ def launch_site(
                 home = folder / NODE_NAME
                 own = replace(own, http=http, live_page=f"http://{members.http}")
             prepare_node(folder, planned.name, planned.tier, own, home.name)
-            process = start_unit(node_unit(home)._replace(name=planned.name), logs or folder)
+            process = start_unit(make_node_unit(home)._replace(name=planned.name), logs or folder)
             nodes.add(planned, process, planned.upstream)
         _wait_for_links(nodes)
         undo.pop_all()
@@ -101,14 +101,14 @@ def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split
     """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the objective and factors of its training."""
     trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None)
     nodes = launch_site(trained, [ModelPolicy(bundle)])
-    edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.names('edge')[0]}"
+    edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.list_names('edge')[0]}"
     return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load
 
 
 def _allow_scenario(scenario: Scenario, chooser: str) -> NodeOptions:
     """Allow the nodes to use the scenario's code, data and traces.  The user who named them operates all machines of this site."""
-    os.environ[ALLOW_VARIABLE] = ",".join(allowed_names(named_files(scenario.topology)))
-    access = job_access(scenario)
+    os.environ[ALLOW_VARIABLE] = ",".join(list_allowed_names(list_named_files(scenario.topology)))
+    access = build_job_access(scenario)
     options = NodeOptions(http="", networks=access.networks, data=access.data)
     if chooser or access.networks:
         options = replace(options, code_dir=str(Path.cwd()))

@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidConfig, PeerError
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, Offer, TakenOver, TakeOver
-from drlctl.runtime.transport.session import Session, session_ids
+from drlctl.runtime.transport.session import Session, make_session_ids
 from drlctl.runtime.transport.sockets import Context
 
 POLL_S = 0.05
@@ -38,7 +38,7 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
     before the target is ready, and a move that was interrupted can be repeated.
     """
     began_s = time.monotonic()
-    ids = session_ids()
+    ids = make_session_ids()
     with Session(context, source) as old, Session(context, target) as new:
         before = old.offer()
         after = new.offer()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from drlctl.operate.founding import edge_address
+from drlctl.operate.founding import find_edge_address
 from drlctl.operate.move import Moved, move
 from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import follow
@@ -17,7 +17,7 @@ from drlctl.runtime.transport.sockets import Context
 
 def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
     """Move the service between two edges of the site, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
-    old, new = (edge_address(site, name) for name in (source, target))
+    old, new = (find_edge_address(site, name) for name in (source, target))
 
     def release() -> None:
         made, order = publish(

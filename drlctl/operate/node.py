@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
-from drlctl.monitoring.systemd import is_supervised, notifying
+from drlctl.monitoring.systemd import is_supervised, notify_systemd
 from drlctl.policy.device_policy import PolicyLoader
-from drlctl.policy.fallback import queue_price_fallback
+from drlctl.policy.fallback import load_fallback
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
@@ -54,7 +54,7 @@ def serve(
 
     `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_front`: serves the pages, and requests too.
     """
-    fallback = _fallback(config)
+    fallback = _make_fallback(config)
     policies = PolicyLoader(config) if config.tier == "device" else None
     if pages is None and not is_supervised():
         return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
@@ -70,14 +70,14 @@ def serve(
             on_ready = partial(front.open, keys=Path(config.keys) if config.keys else None)
         elif pages is not None:
             http = stack.enter_context(contextlib.closing(pages.serve(health))).address
-        stack.enter_context(notifying(health))
+        stack.enter_context(notify_systemd(health))
         return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready, configurator)
 
 
-def _fallback(config: NodeConfig) -> Fallback | None:
+def _make_fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
         return None
-    return queue_price_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
+    return load_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -16,7 +16,7 @@ from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, between
+from drlctl.runtime.progress import Progress, scale_progress
 
 with needs_extra("train", "the attack network that measures privacy"):
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
@@ -54,7 +54,7 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         }
         write_manifest(msgspec.structs.replace(manifest, variants=variants), directory)
 
-    def rows(self) -> list[tuple[str, ...]]:
+    def format_rows(self) -> list[tuple[str, ...]]:
         """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of training."""
         return [
             (
@@ -100,6 +100,6 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     unseen = splits["test"].array
     privacy: Privacy = {}
     for number, variant in enumerate(manifest.variants):
-        part = between(progress, number / len(manifest.variants), (number + 1) / len(manifest.variants))
+        part = scale_progress(progress, number / len(manifest.variants), (number + 1) / len(manifest.variants))
         privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
     return Attacked(unseen=unseen, privacy=privacy)

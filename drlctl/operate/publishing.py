@@ -18,7 +18,7 @@ from drlctl.policy.generalist import follow_description, follow_prices, make_gen
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, unknown_name
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
 from drlctl.runtime.topology import Topology
 from drlctl.site.description import (
     apply_settings,
@@ -31,7 +31,7 @@ from drlctl.site.description import (
     read_description,
     select_keys,
 )
-from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, site_key
+from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 
 log = logging.getLogger(__name__)
 
@@ -74,9 +74,9 @@ def publish(
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
     """
-    key = site_key(site)
+    key = read_site_key(site)
     folder = ReleaseFolder(site)
-    with folder.writing():
+    with folder.hold_lock():
         base = _find_base(folder, tell, may_replace=move is None)
         before = read_description(site)
         text = change_description(before, description, settings)
@@ -125,7 +125,7 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
     """The release that the next one builds on: the last one ordered, or the one in use if that has yet to pass its trial."""
-    present = folder.present()
+    present = folder.find_present()
     if not present:
         return Release(number=1, models=(), policies={})
     coming, mode = folder.coming()
@@ -171,7 +171,7 @@ def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel],
     models = {one.model: one for one in kept}
     for name in removed:
         if models.pop(name, None) is None:
-            raise InvalidRelease(unknown_name("model of the site", name, list(models)))
+            raise InvalidRelease(describe_unknown_name("model of the site", name, list(models)))
     models |= {one.model: one for one in added}
     if not models:
         raise InvalidRelease("a release needs a model, and this one would have none")
@@ -190,7 +190,7 @@ def _check_speeds(topology: Topology, full_model_s: float) -> None:
     """Raise InvalidConfig if a node would be emulated as faster than its host.  It could neither start nor follow a rollback."""
     for usual, groups in ((topology.device, topology.devices), (topology.edge, topology.edges)):
         for name, group in groups.items():
-            if usual.slowdown_for(full_model_s) * group.time_factor < 1:
+            if usual.compute_slowdown(full_model_s) * group.time_factor < 1:
                 raise InvalidConfig(f"{name} cannot be emulated as faster than its host; raise its time_factor, got {group.time_factor}")
 
 
@@ -215,7 +215,7 @@ def _ensure_privacy(
             from drlctl.operate.privacy import attack_model
 
             tell(f"measuring what the cuts of {model.model} reveal of a picture, which may take minutes")
-            copy = shutil.copytree(folder.model_dir(model), Path(name) / "model")
+            copy = shutil.copytree(folder.get_model_dir(model), Path(name) / "model")
             attack_model(copy, lambda *_: None).store(copy)
         except DrlctlError as exc:
             tell(f"under a privacy limit, {model.model} stays on the devices, because its cuts cannot be measured: {exc}")
@@ -254,11 +254,11 @@ def _choose_policies(
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
                 tell(f"the policy for {name} has lossy choices that the site's description does not allow, so devices leave them out")
         elif name in choosers or name not in base.policies:
-            policy = make_general_policy(measure_reference(folder.model_dir(model), scenario), scenario, choosers.get(name, ""))
+            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario), scenario, choosers.get(name, ""))
         else:
             policy = folder.policy(base, name)
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
-                policy = follow_description(policy, measure_reference(folder.model_dir(model), scenario), scenario, tell)
+                policy = follow_description(policy, measure_reference(folder.get_model_dir(model), scenario), scenario, tell)
         policy.bundle.check_built(manifest)
         _check_rule(policy)
         chosen[name] = policy

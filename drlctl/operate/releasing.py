@@ -48,7 +48,7 @@ def release_trained(
     if not version.comparison.is_better:
         raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
     releases = ReleaseFolder(site)
-    if number := releases.present():
+    if number := releases.find_present():
         served = releases.read(number).release.versions.get(version.model)
     else:
         served = None
@@ -75,9 +75,9 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
             most_nodes = max(most_nodes, state.view.num_nodes)
         num_gone = max(0, most_nodes - state.view.num_nodes)
         is_patient = now_s - (in_use_at_s or now_s) < (RESTART_S if num_gone else CATCH_UP_S)
-        if (end := end_of(order, state, is_patient=is_patient, num_gone=num_gone)) is not None:
+        if (end := find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)) is not None:
             return end
-        news = _news(order, state) if state.order_id >= order.id else []
+        news = _list_news(order, state) if state.order_id >= order.id else []
         if not news and now_s - began_at_s > TAKEN_S:
             news = [f"release {order.number} waits for the controller of {site}; is it running?"]
         for line in news:
@@ -87,7 +87,7 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
         time.sleep(LOOK_S)
 
 
-def end_of(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0) -> RolloutEnd | None:
+def find_rollout_end(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0) -> RolloutEnd | None:
     """The result of an order; None while it has none yet.  `is_patient`: wait for nodes that are behind or gone."""
     view = state.view
     if state.order_id < order.id or view.candidate == order.number:
@@ -105,7 +105,7 @@ def end_of(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int
     return RolloutEnd(release=order.number, result="in use", reason=view.news, rollout=view, num_gone=num_gone)
 
 
-def _news(order: Order, state: RolloutState) -> list[str]:
+def _list_news(order: Order, state: RolloutState) -> list[str]:
     view = state.view
     errors = [f"{node.name} cannot load it: {node.release.error}" for node in view.nodes if node.release.error]
     return [view.news if view.candidate == order.number else f"release {order.number} is in use, and the nodes change over", *errors]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.host.signals import stopping_on_signals
+from drlctl.runtime.host.signals import stop_on_signals
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 """The first restart is immediate.  Later pauses double, from the first to the longest one."""
@@ -58,7 +58,7 @@ def keep_running(processes: Iterable[Process], on_ready: Callable[[], None]) -> 
     """Call `on_ready`, and then start each process again that ends, until SIGINT or SIGTERM."""
     restarters = [Restarter(process) for process in processes]
     stops: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event has a lock, which a signal handler must not take
-    with stopping_on_signals(lambda: stops.put(None)):
+    with stop_on_signals(lambda: stops.put(None)):
         on_ready()
         while True:
             with contextlib.suppress(queue.Empty):

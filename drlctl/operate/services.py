@@ -41,12 +41,12 @@ class Unit(NamedTuple):
         return f"drlctl-{self.name}.service"
 
 
-def controller_unit(folder: Path) -> Unit:
+def make_controller_unit(folder: Path) -> Unit:
     """The controller of the site in this folder."""
     return Unit("controller", ["serve", "--site", str(folder)], folder, [folder / NODE_NAME])
 
 
-def node_unit(folder: Path) -> Unit:
+def make_node_unit(folder: Path) -> Unit:
     """The node of the machine with this folder."""
     return Unit("node", ["join", "--folder", str(folder)], folder)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from drlctl.monitoring.health import blame, group_problems, judge_node
-from drlctl.monitoring.route_map import route_map
+from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
@@ -16,7 +16,7 @@ from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
-from drlctl.runtime.transport.session import RETRY_S, session_ids
+from drlctl.runtime.transport.session import RETRY_S, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 
 ANSWER_S = 2.0
@@ -55,9 +55,9 @@ class Questions:
     def __init__(self, context: Context, addresses: Mapping[str, str]) -> None:
         """`addresses`: by name; a process without a known name has its address as the name."""
         self._addresses = dict(addresses)
-        self._dealers = {name: context.dealer(address) for name, address in addresses.items()}
+        self._dealers = {name: context.open_dealer(address) for name, address in addresses.items()}
         self._poller = Poller(list(self._dealers.values()))
-        self._ids = session_ids()
+        self._ids = make_session_ids()
 
     def ask(self, limit_s: float = ANSWER_S) -> SystemStatus:
         """Ask all processes at the same time."""
@@ -73,7 +73,7 @@ class Questions:
                 if answer is not None:
                     answers[name] = answer
         silent = {name: Silent(reason=f"{self._addresses[name]} does not answer") for name in self._dealers}
-        return status_of({name: answers.get(name, silent[name]) for name in self._dealers})
+        return build_status({name: answers.get(name, silent[name]) for name in self._dealers})
 
     def close(self) -> None:
         """Close all connections."""
@@ -86,7 +86,7 @@ class Questions:
             try:
                 message = from_frames(frames, MAX_LIST_BYTES)[0]
             except OtherVersion as exc:
-                return Silent(reason=str(exc.of(split_address(self._addresses[name])[0])), is_refused=True)
+                return Silent(reason=str(exc.name_peer(split_address(self._addresses[name])[0])), is_refused=True)
             except MalformedMessage as exc:
                 return Silent(reason=f"{self._addresses[name]} answers nonsense: {exc}")
             if getattr(message, "request_id", None) != request_id:
@@ -99,7 +99,7 @@ class Questions:
         return None
 
 
-def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
+def build_status(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
     """Combine the answers of these processes into a status.  A process that answers is listed under its own name."""
     named: dict[str, StatusReport | ControllerReport | Silent] = {}
     for given, report in processes.items():
@@ -115,7 +115,7 @@ def status_of(processes: Mapping[str, StatusReport | ControllerReport | Silent])
     known = {(problem.kind, problem.machine) for problem in own}  # a node's own word is newer than the controller's
     told = [problem for report in controllers for problem in report.problems if (problem.kind, problem.machine) not in known]
     problems = tuple(problem.text for group in group_problems([*own, *told]).values() for problem in group)
-    return SystemStatus(processes=named, goals=goals, routes=_routes(named), problems=problems)
+    return SystemStatus(processes=named, goals=goals, routes=_choose_route_map(named), problems=problems)
 
 
 def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) -> Iterator[Problem]:
@@ -129,24 +129,25 @@ def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) 
         yield from judge_node(name, report)
 
 
-def _routes(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
+def _choose_route_map(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
     """The route map from the devices that were asked, or a controller's map if that has more devices."""
     routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
-    asked = route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
+    asked = build_route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
     told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
     return max(asked, *told, RouteMap(), key=lambda each: each.num_devices)
 
 
-def recent(now: SystemStatus, before: SystemStatus) -> SystemStatus:
+def subtract_status(now: SystemStatus, before: SystemStatus) -> SystemStatus:
     """The status with only those requests that have ended since `before`."""
     earlier = before.nodes
     processes = {
-        name: _recent(report, earlier.get(name)) if isinstance(report, StatusReport) else report for name, report in now.processes.items()
+        name: _subtract_report(report, earlier.get(name)) if isinstance(report, StatusReport) else report
+        for name, report in now.processes.items()
     }
-    return msgspec.structs.replace(now, processes=processes, routes=_routes(processes))
+    return msgspec.structs.replace(now, processes=processes, routes=_choose_route_map(processes))
 
 
-def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
+def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusReport:
     """A node's report with only the requests that have ended since `before`; with all of them if it has restarted since then."""
     if before is None or before.pid != now.pid:
         return now
@@ -161,10 +162,12 @@ def _recent(now: StatusReport, before: StatusReport | None) -> StatusReport:
         routes=tuple(msgspec.structs.replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
         counters={name: number - before.counters.get(name, 0) for name, number in now.counters.items()},
         decisions=tuple(one for one in decisions if one.num_requests),
-        latencies=_growth(now.latencies, before.latencies) if now.latencies is not None and before.latencies is not None else now.latencies,
+        latencies=_subtract_latencies(now.latencies, before.latencies)
+        if now.latencies is not None and before.latencies is not None
+        else now.latencies,
     )
 
 
-def _growth(now: LatencyCounts, before: LatencyCounts) -> LatencyCounts:
+def _subtract_latencies(now: LatencyCounts, before: LatencyCounts) -> LatencyCounts:
     numbers = tuple(new - old for new, old in zip(now.numbers, before.numbers, strict=True))
     return LatencyCounts(numbers=numbers, total_s=max(0.0, now.total_s - before.total_s))

@@ -9,7 +9,7 @@ from typing import TextIO
 
 from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid, print_lines
-from drlctl.monitoring.route_map import grouped, label_of
+from drlctl.monitoring.route_map import group_names, summarise_names
 from drlctl.operate.status import Silent, SystemStatus
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, RolloutView, StatusReport
@@ -28,51 +28,51 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     _print_text(status.problems or ["everything works"], file)
     _print_text([goal.describe() for goal in status.goals if goal.worst.state == "met"], file)
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
-    for grid in (_nodes(status), _links(nodes, has_map=has_map), *([_edge_grid(status.routes)] if has_map else [])):
+    for grid in (_tabulate_nodes(status), _tabulate_links(nodes, has_map=has_map), *([_tabulate_edges(status.routes)] if has_map else [])):
         if grid.rows:
             _print_text([""], file)
             print_grid(grid, file)
     if has_map:
-        _print_text(["", *_route_lines(status.routes)], file)
-    if edges := [line for node in nodes for line in _edges(node, is_alone=status.routes.num_devices <= 1)]:
+        _print_text(["", *_describe_routes(status.routes)], file)
+    if edges := [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)]:
         _print_text(["", *edges], file)
-    if contents := [*_loaded(status), *_software(status)]:
+    if contents := [*_describe_models(status), *_describe_software(status)]:
         _print_text(["", *contents], file)
     if devices:
-        _print_text(["", *_answers(devices, since)], file)
+        _print_text(["", *_describe_answers(devices, since)], file)
     if decisions := [one for device in devices for one in device.decisions]:
         _print_text([""], file)
-        print_grid(_decisions(decisions), file)
+        print_grid(_tabulate_decisions(decisions), file)
     for report in status.processes.values():
         if isinstance(report, ControllerReport) and report.rollout.nodes:
             _print_text([""], file)
-            print_grid(_holdings(report.rollout), file)
-    _print_text(["", *_controllers(status)], file)
+            print_grid(_tabulate_releases(report.rollout), file)
+    _print_text(["", *_describe_controllers(status)], file)
 
 
 def _print_text(lines: Iterable[str], file: TextIO) -> None:
     print_lines(lines, file, wrap=True)
 
 
-def _told(status: SystemStatus) -> dict[str, NodeTelemetry]:
+def _find_unasked(status: SystemStatus) -> dict[str, NodeTelemetry]:
     """The telemetry of the tiers that were not asked, as the nodes below them report it."""
     nodes = status.nodes.values()
     asked = {node.tier for node in nodes}
     return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
 
 
-def _edge_grid(routes: RouteMap) -> Grid:
+def _tabulate_edges(routes: RouteMap) -> Grid:
     """Each edge as the devices see it, with its share of the requests that go to edges."""
     total = sum(edge.seen.num_sent for edge in routes.edges)
     rows = [
         (
-            _clipped(edge.seen.edge),
+            _clip_label(edge.seen.edge),
             "LOST" if edge.seen.state == SILENT else edge.seen.state if len(edge.seen.state) <= len("stopping") else "unusable",
             str(edge.num_devices),
             f"{edge.seen.num_sent / total:.0%}" if total else "-",
             f"{edge.speed:.0%}" if edge.speed else "-",
             str(edge.seen.cores or "-"),
-            _time(edge.seen.backlog_s) if edge.seen.cores else "-",
+            _format_time(edge.seen.backlog_s) if edge.seen.cores else "-",
             f"{edge.seen.rate_bytes_per_s / 1e6:.3g}" if edge.seen.rate_bytes_per_s else "-",
         )
         for edge in routes.edges
@@ -80,7 +80,7 @@ def _edge_grid(routes: RouteMap) -> Grid:
     return Grid(header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
 
 
-def _route_lines(routes: RouteMap) -> list[str]:
+def _describe_routes(routes: RouteMap) -> list[str]:
     """A line for each group of devices, with the share of its requests that each edge gets."""
     lines = []
     for group in routes.groups:
@@ -93,13 +93,13 @@ def _route_lines(routes: RouteMap) -> list[str]:
     return lines
 
 
-def _clipped(label: str) -> str:
+def _clip_label(label: str) -> str:
     if len(label) <= LABEL_CHARS:
         return label
     return f"{label[: LABEL_CHARS - 13]}...{label[-10:]}"
 
 
-def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
+def _describe_edges(node: StatusReport, *, is_alone: bool) -> list[str]:
     """Lines about the edges that a device knows, if it is the only device, or about where an edge has moved its service."""
     if node.moved_to:
         lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"]
@@ -111,16 +111,16 @@ def _edges(node: StatusReport, *, is_alone: bool) -> list[str]:
     return lines
 
 
-def _loaded(status: SystemStatus) -> list[str]:
+def _describe_models(status: SystemStatus) -> list[str]:
     """The models in memory, with the nodes that have them."""
-    nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_told(status)}
+    nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_find_unasked(status)}
     holders: dict[str, list[str]] = {}
     for name, node in nodes.items():
         holders.setdefault(", ".join(node.versions) or "no model", []).append(name)
-    return [f"in memory of {_listed(names)}: {loaded}" for loaded, names in holders.items()]
+    return [f"in memory of {_join_names(names)}: {loaded}" for loaded, names in holders.items()]
 
 
-def _software(status: SystemStatus) -> list[str]:
+def _describe_software(status: SystemStatus) -> list[str]:
     """The versions of drlctl, with the processes that run them."""
     answers = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
     told = {
@@ -132,47 +132,47 @@ def _software(status: SystemStatus) -> list[str]:
     runners: dict[str, list[str]] = {}
     for name, version in (told | {name: report.software for name, report in answers.items()}).items():
         runners.setdefault(version, []).append(name)
-    return [f"drlctl on {_listed(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+    return [f"drlctl on {_join_names(names)}: {version or 'unknown version'}" for version, names in runners.items()]
 
 
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(map(label_of, grouped(names)) if len(names) > 2 * FEW_DEVICES else names)
+def _join_names(names: Sequence[str]) -> str:
+    return ", ".join(map(summarise_names, group_names(names)) if len(names) > 2 * FEW_DEVICES else names)
 
 
-def _nodes(status: SystemStatus) -> Grid:
+def _tabulate_nodes(status: SystemStatus) -> Grid:
     """A table of each node's queue, memory and requests, followed by the tiers that only a node below reports."""
     nodes = status.nodes
     devices = [name for name, node in nodes.items() if node.tier == "device"]
-    groups = grouped(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
+    groups = group_names(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
     groups += [[name] for name in nodes if name not in devices]
-    rows = [_group_row(label_of(names), [nodes[name] for name in names]) for names in groups]
-    rows += [_node_row(tier, seen, None, False) for tier, seen in _told(status).items()]
+    rows = [_format_group_row(summarise_names(names), [nodes[name] for name in names]) for names in groups]
+    rows += [_format_node_row(tier, seen, None, False) for tier, seen in _find_unasked(status).items()]
     silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
     rows += [(name, "REFUSED" if report.is_refused else "DOWN", *["-"] * 5) for name, report in silent.items()]
     return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
 
 
-def _group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, ...]:
+def _format_group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, ...]:
     """The requests of all these nodes, and the state of the one with the longest backlog."""
     counters = sum((Counter(node.counters) for node in nodes), Counter[str]())
     busiest = max((node.telemetry[0] for node in nodes), key=lambda telemetry: telemetry.backlog_s)
-    return _node_row(label, busiest, counters, any(node.stopping for node in nodes))
+    return _format_node_row(label, busiest, counters, any(node.stopping for node in nodes))
 
 
-def _node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
+def _format_node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
     failed = sum(number for counter, number in (counters or {}).items() if counter.startswith("failed_"))
     return (
         name,
         "stopping" if stopping else "up",
         str(telemetry.num_waiting),
-        _time(telemetry.backlog_s),
+        _format_time(telemetry.backlog_s),
         f"{telemetry.memory_bytes / 1e6:.0f} MB",
         str(counters.get("results", 0)) if counters is not None else "-",
         str(failed) if counters is not None else "-",
     )
 
 
-def _links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
+def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
     """A table of each node's link upwards, and of links that only a node below reports.  With `has_map`, uplinks are left out."""
     asked = {node.tier for node in nodes}
     rows = []
@@ -188,11 +188,11 @@ def _links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
             state = "up" if len(node.telemetry) > index + 1 else "DOWN"
             rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
             way = f"{link.outstanding_bytes / 1e3:.3g} kB"
-            rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _time(link.delay_s), way))
+            rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _format_time(link.delay_s), way))
     return Grid(header=("link", "state", "rate", "delay", "on the way"), rows=tuple(rows))
 
 
-def _answers(devices: Sequence[StatusReport], since: str) -> list[str]:
+def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     """How many requests the devices answered in time, how fast, and why others failed."""
     failed = Counter[str]()
     for device in devices:
@@ -206,19 +206,19 @@ def _answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     if num_failed:
         lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
     if num_answered:
-        lines.append(f"latency: half within {_quantile(numbers, 0.5)}, 95% within {_quantile(numbers, 0.95)}")
+        lines.append(f"latency: half within {_format_quantile(numbers, 0.5)}, 95% within {_format_quantile(numbers, 0.95)}")
     return lines
 
 
-def _quantile(numbers: Sequence[int], share: float) -> str:
+def _format_quantile(numbers: Sequence[int], share: float) -> str:
     """The bound of the histogram's buckets below which this share of the latencies lies."""
     index = next(index for index, total in enumerate(itertools.accumulate(numbers)) if total >= share * sum(numbers))
     if index < len(LATENCY_BOUNDS_S):
-        return _time(LATENCY_BOUNDS_S[index])
-    return f"more than {_time(LATENCY_BOUNDS_S[-1])}"
+        return _format_time(LATENCY_BOUNDS_S[index])
+    return f"more than {_format_time(LATENCY_BOUNDS_S[-1])}"
 
 
-def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
+def _tabulate_decisions(decisions: Sequence[DecisionCount]) -> Grid:
     """The most frequent decisions, with their share of the requests and how many of them failed."""
     has_models = len({one.model for one in decisions}) > 1
     total = Counter[tuple[str, ...]]()
@@ -235,7 +235,7 @@ def _decisions(decisions: Sequence[DecisionCount]) -> Grid:
     return Grid(header=("computed on", "variant", "exit", "decided by", "share", "failed"), rows=tuple(rows))
 
 
-def _holdings(rollout: RolloutView) -> Grid:
+def _tabulate_releases(rollout: RolloutView) -> Grid:
     """The releases of the nodes that report to a controller."""
     rows: list[tuple[str, ...]] = []
     for node in rollout.nodes:
@@ -246,7 +246,7 @@ def _holdings(rollout: RolloutView) -> Grid:
     return Grid(header=("node", "tier", "runs release", "also holds"), rows=tuple(rows))
 
 
-def _controllers(status: SystemStatus) -> list[str]:
+def _describe_controllers(status: SystemStatus) -> list[str]:
     """The controller with its release and its counts."""
     lines = []
     for name, report in status.processes.items():
@@ -255,14 +255,14 @@ def _controllers(status: SystemStatus) -> list[str]:
                 lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
             if report.num_devices > 1:
                 lines.append(f"{name}  follows {report.num_devices} devices")
-            lines.append(f"{name}  reported decisions since its start: {_counts(report.decisions) or 'none yet'}")
+            lines.append(f"{name}  reported decisions since its start: {_format_counts(report.decisions) or 'none yet'}")
             lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]
     if "controller" not in status.processes:
         lines.append("controller  none was asked; `decided by` shows who decides")
     return lines
 
 
-def _counts(by_reason: dict[str, int]) -> str:
+def _format_counts(by_reason: dict[str, int]) -> str:
     """Put counts of decisions into words.  The keys have the form `by/reason`."""
     parts = []
     for key, number in by_reason.items():
@@ -271,7 +271,7 @@ def _counts(by_reason: dict[str, int]) -> str:
     return ", ".join(parts)
 
 
-def _time(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     if seconds >= 1:
         return f"{seconds:.3g} s"
     return f"{seconds * 1e3:.3g} ms"

@@ -17,8 +17,8 @@ import onnxruntime
 
 from drlctl.operate.services import Unit
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.files import user_id
-from drlctl.runtime.training.access import allowed_names
+from drlctl.runtime.files import get_user_id
+from drlctl.runtime.training.access import list_allowed_names
 from drlctl.site.first_boot import read_first_boot
 from drlctl.site.machine import NodeOptions, read_machine
 
@@ -30,19 +30,19 @@ VARIABLES = (*SEARCH_PATHS, "DRLCTL_ALLOW", "DRLCTL_LOG", "CUDA_VISIBLE_DEVICES"
 """The environment variables that a unit inherits from the command that installs it."""
 
 
-def unit_text(unit: Unit, user: str) -> str:
+def format_unit(unit: Unit, user: str) -> str:
     """The text of a unit file.  Within the home folders, the unit sees only its folder, Python, and the paths in the machine's options."""
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
     own = [
         f"User={user}",
-        f"ExecStart={_words(unit.command).replace('$', '$$')}",
-        *(f"Environment={_words([f'{name}={value}'])}" for name, value in variables.items()),
-        f"BindPaths={_words([unit.folder])}",
-        f"ReadWritePaths={_words([unit.folder])}",
-        *(f"BindReadOnlyPaths=-{_words([path])}" for path in _list_readable(options) if not path.is_relative_to(unit.folder)),
-        *(f"InaccessiblePaths={_words([f'-{path}'])}" for path in unit.hidden),
+        f"ExecStart={_quote_words(unit.command).replace('$', '$$')}",
+        *(f"Environment={_quote_words([f'{name}={value}'])}" for name, value in variables.items()),
+        f"BindPaths={_quote_words([unit.folder])}",
+        f"ReadWritePaths={_quote_words([unit.folder])}",
+        *(f"BindReadOnlyPaths=-{_quote_words([path])}" for path in _list_readable(options) if not path.is_relative_to(unit.folder)),
+        *(f"InaccessiblePaths={_quote_words([f'-{path}'])}" for path in unit.hidden),
     ]
     if unit.name == "controller":  # a node cannot have this: torch and OpenVINO generate code while they run
         own.append("MemoryDenyWriteExecute=yes")
@@ -59,7 +59,7 @@ def _list_readable(options: NodeOptions) -> list[Path]:
         site.getusersitepackages(),
         str(Path(__file__).parents[2]),
         options.code_dir or "",
-        *allowed_names(),
+        *list_allowed_names(),
     ]
     names += [folder for name in SEARCH_PATHS for folder in os.environ.get(name, "").split(os.pathsep)]
     names += [*(options.data or {}).values(), *(policy.partition(":")[0] for policy in options.allowed_policies or ())]
@@ -81,10 +81,10 @@ def _may_use_accelerator(options: NodeOptions) -> bool:
 def install(units: Sequence[Unit], *, starts: bool = True) -> None:
     """Install and enable the units, with sudo if needed.  With `starts`, also start them and wait until they run.  Raises SystemFailure."""
     for unit in units:
-        _as_root("install", "--mode=644", "/dev/stdin", str(UNIT_DIR / unit.file_name), text=unit_text(unit, getpass.getuser()))
-        _as_root("systemctl", "enable", "--quiet", unit.file_name)
+        _run_as_root("install", "--mode=644", "/dev/stdin", str(UNIT_DIR / unit.file_name), text=format_unit(unit, getpass.getuser()))
+        _run_as_root("systemctl", "enable", "--quiet", unit.file_name)
     if starts:
-        _as_root("systemctl", "daemon-reload")
+        _run_as_root("systemctl", "daemon-reload")
         for unit in units:
             _restart(unit.file_name)
 
@@ -93,23 +93,23 @@ def _restart(name: str) -> None:
     """Restart a unit.  If it does not start, show its log, which has the reason."""
     began_s = time.time()
     try:
-        _as_root("systemctl", "restart", "--quiet", name)
+        _run_as_root("systemctl", "restart", "--quiet", name)
     except SystemFailure as exc:
-        _as_root("journalctl", "--no-pager", "--output=cat", "--lines=20", f"--since=@{began_s:.3f}", f"--unit={name}")
+        _run_as_root("journalctl", "--no-pager", "--output=cat", "--lines=20", f"--since=@{began_s:.3f}", f"--unit={name}")
         raise SystemFailure(
             f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo systemctl disable --now {name}`"
         ) from exc
 
 
-def _as_root(*command: str, text: str = "") -> None:
-    command = command if user_id() == 0 else ("sudo", *command)
+def _run_as_root(*command: str, text: str = "") -> None:
+    command = command if get_user_id() == 0 else ("sudo", *command)
     try:
         subprocess.run(command, input=text, text=True, check=True)
     except (OSError, subprocess.CalledProcessError) as exc:
         raise SystemFailure(f"`{shlex.join(command)}` has failed") from exc
 
 
-def _words(words: Sequence[object]) -> str:
+def _quote_words(words: Sequence[object]) -> str:
     """Quote words for a unit file.  Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers"."""
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"})
     return " ".join(f'"{str(word).translate(escapes)}"' for word in words)

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from drlctl.agents.own_policies import AGENT_SUFFIX, CheckedPolicy, find_factory, find_rule
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
@@ -122,10 +122,10 @@ class Chooser:
         """Take in the speeds of the tiers.  Raises InvalidInput if the policy cannot be made with them."""
         if speeds == self._speeds:
             return
-        catalogue = at_speeds(self._catalogue, speeds)
+        catalogue = fit_to_speeds(self._catalogue, speeds)
         is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
-            self._make(at_speeds(self._decisions, speeds), catalogue)
+            self._make(fit_to_speeds(self._decisions, speeds), catalogue)
         self._speeds = speeds
         self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(catalogue), self._made_s, strict=True)]
 

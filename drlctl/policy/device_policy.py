@@ -112,7 +112,7 @@ class RunningPolicy:
             return watch(observation), "drift"
         bundle = self._network.bundle
         if bundle.manifest.cost_model is not watch.cost_model:
-            self._network = BundlePolicy(bundle.fitted(watch.cost_model))
+            self._network = BundlePolicy(bundle.replace_cost_model(watch.cost_model))
         return self._network.decide(observation), "policy"
 
     def _count_error(self, error: Exception) -> Reason:

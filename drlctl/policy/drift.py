@@ -22,11 +22,11 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from drlctl.agents.heuristics.queue_price import QueuePrice, untuned
+from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.envs.cost.comparison import RequestComparer, Times
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.ranges import LinkRange
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.logs import log_state
@@ -120,7 +120,7 @@ class DriftWatch:
         self.speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
-        self._payload_bytes = _typical_bytes(self._model.uplink_bytes), _typical_bytes(self._model.wan_bytes)
+        self._payload_bytes = _find_typical_bytes(self._model.uplink_bytes), _find_typical_bytes(self._model.wan_bytes)
         self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
         self._factors = dict.fromkeys(TIERS, 1.0)
         self._now_s = 0.0
@@ -147,12 +147,12 @@ class DriftWatch:
         if self._given.speeds is None or nodes == self._nodes:
             return
         self._nodes = nodes
-        reported = reported_speeds(nodes, self._given.model_version)
+        reported = read_reported_speeds(nodes, self._given.model_version)
         changed = [tier for tier, speed in reported.items() if speed != self.speeds.get(tier)]
         if not changed:
             return
         self.speeds = self.speeds | reported
-        self._model = at_speeds(self._given, self.speeds)
+        self._model = fit_to_speeds(self._given, self.speeds)
         self._comparison = RequestComparer(self._model)
         for tier in changed:
             self._samples[tier] = _Samples()
@@ -165,7 +165,7 @@ class DriftWatch:
         """The queue price with the present speeds.  Tuned factors hold only for the links and loads of the training."""
         if self._rule is None:
             model = self._model.slowed(self._factors)
-            self._rule = QueuePrice(untuned(model) if self.beyond & CONDITIONS else model)
+            self._rule = QueuePrice(remove_tuning(model) if self.beyond & CONDITIONS else model)
         return self._rule
 
     def read(self, report: DeviceReport, at_s: float) -> None:
@@ -177,7 +177,7 @@ class DriftWatch:
         reached = report.links[: max(0, len(report.nodes) - 1)]
         for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
             if link.age_s < LINK_AGE_S:
-                self._samples[part].add(link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
+                self._samples[part].add(compare_link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
         self._read_load(report, at_s)
         compared: Iterable[Ended] = report.ended
         if self._model.speeds is not None:  # the nodes report changes anyway, and a comparison takes half as long as a decision
@@ -185,7 +185,7 @@ class DriftWatch:
         for ended in compared:
             is_own = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
             if is_own and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
-                for part, times in self._comparison.times(origins[ended.request_id].observation, ended).items():
+                for part, times in self._comparison.compare_times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
                     self._has_answered[part] = ended.status == "ok"
@@ -203,7 +203,9 @@ class DriftWatch:
     def _is_link_slow(self, report: DeviceReport, at_s: float) -> bool:
         """Whether the links have lately been so slow that they explain a missed deadline."""
         deadline_s = self._model.deadline_s
-        times_s = [link.overdue_s + _round_trip_s(link, size) for link, size in zip(report.links, self._payload_bytes, strict=False)]
+        times_s = [
+            link.overdue_s + _estimate_round_trip_s(link, size) for link, size in zip(report.links, self._payload_bytes, strict=False)
+        ]
         if sum(times_s) > deadline_s / 2 or len(report.nodes) == 1:
             self._slow_at_s = at_s
         return at_s - self._slow_at_s <= deadline_s
@@ -254,17 +256,17 @@ class DriftWatch:
             fitting = {drift.part for drift in self.drift} - self.beyond
             for tier in sorted(TIERS, key=lambda tier: self._used_at_s.setdefault(tier, self._now_s)):
                 unused_s = self._now_s - self._used_at_s[tier]
-                if tier not in fitting and unused_s >= PROBE_S and (decision := self._using(tier, observation)):
+                if tier not in fitting and unused_s >= PROBE_S and (decision := self._choose_probe(tier, observation)):
                     self._used_at_s[tier] = self._now_s
                     self._num_since_probe = 0
                     return decision
         return self.rule.decide(observation)
 
-    def _using(self, tier: Tier, observation: Observation) -> Decision | None:
+    def _choose_probe(self, tier: Tier, observation: Observation) -> Decision | None:
         """The cheapest decision that uses the tier, or None.  Unless a miss may be risked, it takes at most half the deadline."""
         raw = RawState.from_observation(observation)
         predicted = self.rule.predictor.run(raw)
-        fits = self._uses[tier] & self.rule.predictor.allowed(raw)[0]
+        fits = self._uses[tier] & self.rule.predictor.find_allowed(raw)[0]
         if not self._may_risk(tier):
             fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
             fits &= tier not in self.beyond or self._has_answered.get(tier, True)
@@ -280,18 +282,18 @@ class DriftWatch:
         return self._now_s - self._used_at_s[tier] >= pause_s or 1 / self._limit < self._samples[tier].last_ratio < self._limit
 
 
-def link_times(link: LinkView, trained: LinkRange, num_bytes: float, deadline_s: float) -> Times:
+def compare_link_times(link: LinkView, trained: LinkRange, num_bytes: float, deadline_s: float) -> Times:
     """A payload's round trip, against the nearest one in training.  All round trips longer than the deadline count as equal."""
-    measured_s = _round_trip_s(link, num_bytes)
+    measured_s = _estimate_round_trip_s(link, num_bytes)
     shortest_s = 2 * trained.delay_s + num_bytes / trained.highest_bytes_per_s
     longest_s = 2 * max(trained.delay_s, trained.longest_delay_s) + num_bytes / trained.lowest_bytes_per_s
     return Times(min(max(measured_s, shortest_s), longest_s if longest_s < deadline_s else math.inf), measured_s)
 
 
-def _round_trip_s(link: LinkView, num_bytes: float) -> float:
+def _estimate_round_trip_s(link: LinkView, num_bytes: float) -> float:
     return 2 * link.delay_s + num_bytes / max(link.rate_bytes_per_s, 1.0)
 
 
-def _typical_bytes(sizes: tuple[float, ...]) -> float:
+def _find_typical_bytes(sizes: tuple[float, ...]) -> float:
     """The median payload, but near the size of a probe, because an idle link is measured with probes."""
     return min(max(statistics.median([size for size in sizes if size] or [0.0]), PROBE_BYTES), 4 * PROBE_BYTES)

@@ -17,7 +17,7 @@ NODE_ENTRY = "drlctl.operate.node"
 
 
 @contextlib.contextmanager
-def cost_model_file(cost_model: CostModel) -> Iterator[Path]:
+def stage_cost_model(cost_model: CostModel) -> Iterator[Path]:
     """A temporary file with the cost model, for `launch_nodes`."""
     with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
         path = Path(folder) / "cost-model.json"
@@ -25,7 +25,7 @@ def cost_model_file(cost_model: CostModel) -> Iterator[Path]:
         yield path
 
 
-def queue_price_fallback(path: Path, model: str) -> DriftWatch:
+def load_fallback(path: Path, model: str) -> DriftWatch:
     """The queue price on the cost model in a file.
 
     Raises InvalidProfile for a damaged file, a cost model of another model than `model`, or one in which

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
-from drlctl.envs.cost.catalogue import catalogue_for_any_machines
-from drlctl.envs.cost.model import CostModel, allowed_decisions, build_cost_model
+from drlctl.envs.cost.catalogue import build_general_catalogue
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import EXITS, PICTURE_CODECS, Allowance, find_techniques
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.transport.codecs import is_for_pictures
 
 log = logging.getLogger(__name__)
@@ -41,25 +41,25 @@ def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
     codecs = scenario.techniques.picture_codecs
     if codecs == NO_TECHNIQUES.picture_codecs:
         codecs = PICTURE_CODECS
-    return reference_profile(
+    return build_reference_profile(
         model_dir, sorted({*codecs, *scenario.techniques.codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)})
     )
 
 
-def generalist_for(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
+def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
     """The generalist with a reference profile (runtime/profiling/reference.py), packed.
 
     From the scenario it takes the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
     Links and load never count as drift for it.  `created_at` is stored in its Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)
-    cost_model = general_cost_model(profile, chosen)
+    cost_model = build_general_cost_model(profile, chosen)
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
     return pack_bundle(build_generalist(cost_model, provenance))
 
 
-def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
+def build_general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
     every = build_all_decisions(profile, scenario)
     if scenario.allowance.watched_share:
@@ -67,12 +67,12 @@ def general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     else:
         allowances = ()
     subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]
-    return catalogue_for_any_machines(every, subsets)
+    return build_general_catalogue(every, subsets)
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
     """The generalist for a reference profile, or a chooser with the generalist's catalogue and all allowed decisions."""
-    bundle = generalist_for(profile, scenario)
+    bundle = pack_generalist(profile, scenario)
     if not chooser:
         return ModelPolicy(bundle)
     return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
@@ -118,8 +118,8 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
 
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows, or that a device's audits may allow."""
-    within = within_profile(scenario, profile)
-    built = build_cost_model(profile, within, allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
+    within = restrict_to_profile(scenario, profile)
+    built = build_cost_model(profile, within, list_allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
@@ -138,7 +138,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     return every
 
 
-def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
+def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and only the techniques that such a profile measures."""
     full = profile.variants[profile.full_variant]
     wants_exits = (
@@ -149,4 +149,4 @@ def within_profile(scenario: Scenario, profile: Profile) -> Scenario:
         picture_codecs=tuple(filter(is_for_pictures, full.codecs)),
         early_exit=bool(wants_exits and full.exit_taken),
     )
-    return replace(scenario.of_model(profile.model), techniques=techniques, job=None)
+    return replace(scenario.replace_model(profile.model), techniques=techniques, job=None)

@@ -43,7 +43,7 @@ class ModelPolicy(NamedTuple):
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
         replace = msgspec.structs.replace
-        bundle = self.bundle.fitted(replace(self.bundle.manifest.cost_model, **fields))
+        bundle = self.bundle.replace_cost_model(replace(self.bundle.manifest.cost_model, **fields))
         return ModelPolicy(bundle, self.chooser, self.all_decisions and replace(self.all_decisions, **fields))
 
 

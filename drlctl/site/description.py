@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from drlctl.envs.scenario import Scenario, changed, decode_scenario, extend_tables, move_old_keys
-from drlctl.runtime.config import named_files, setting_tables
+from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables, move_old_keys
+from drlctl.runtime.config import list_named_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.releases import ReleaseFolder
 
@@ -46,7 +46,7 @@ CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
 def read_description(site: Path) -> str:
     """The text of the description that the owner has ordered last, unless that release was withdrawn.  Raises InvalidRelease."""
     folder = ReleaseFolder(site)
-    number = folder.coming()[0] or folder.present()
+    number = folder.coming()[0] or folder.find_present()
     if not number:
         copy = site / COPY_NAME
         if copy.exists():
@@ -90,7 +90,7 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
         if setting.partition("=")[1:] == ("=", ""):
             _remove_key(tables, setting.removesuffix("=").strip())
         else:
-            tables = changed(tables, move_old_keys(setting_tables(setting)))
+            tables = merge_tables(tables, move_old_keys(parse_setting(setting)))
     short = _shorten(_decode(tables))
     if tables.get("fit"):
         short["fit"] = tables["fit"]
@@ -135,7 +135,7 @@ def check_change(before: str, after: str) -> None:
 def check_no_files(before: str, after: str) -> None:
     """Raise InvalidConfig if a change names a file or code.  `fit.data.source` may be a name, which each device resolves itself."""
     scenario = parse_description(after)
-    files = set(named_files(scenario)) - set(named_files(parse_description(before)))
+    files = set(list_named_files(scenario)) - set(list_named_files(parse_description(before)))
     if not set(scenario.fit.data.source) & set("/\\:."):
         files.discard(scenario.fit.data.source)
     if named := [*files, *select_keys(list_changes(before, after), CODE_AND_FOLDER_KEYS)]:

@@ -25,7 +25,7 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_e
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, DeviceAnswer, DeviceCall, StatusQuery, StatusReport
-from drlctl.runtime.transport.session import Session, session_ids
+from drlctl.runtime.transport.session import Session, make_session_ids
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.local_nodes import format_controller_address
 from drlctl.site.player import MAX_BYTES, SPLIT, DeviceOrder, LoadEpisode, PlayEpisode, StepEpisode, pack_value, unpack_value
@@ -48,7 +48,7 @@ class DeviceLine:
         address = format_controller_address(site)
         self._context = Context(str(site / "keys"))
         self._session = Session(self._context, address)
-        self._ids = session_ids()
+        self._ids = make_session_ids()
         self._caller = next(self._ids)
 
     def call(self, order: DeviceOrder, kind: Any = None, timeout_s: float = PATIENCE_S) -> Any:
@@ -108,7 +108,7 @@ class SiteDevice:
         requests = draw_requests(self._scenario.workload, seed, len(sample.labels), self._index)
         used, example = np.unique(requests.example, return_inverse=True)
         with tempfile.TemporaryDirectory() as folder:
-            save_examples(Path(folder), {SPLIT: sample.rows(used)}, {SPLIT: {}})
+            save_examples(Path(folder), {SPLIT: sample.select_rows(used)}, {SPLIT: {}})
             examples = Path(folder, EXAMPLES_NAME).read_bytes()
         if len(examples) > MAX_BYTES:
             raise InvalidInput(f"an episode has {len(examples)} bytes of inputs, and a device takes {MAX_BYTES}; give it fewer requests")

@@ -23,31 +23,31 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import models_dir
+from drlctl.runtime.files import get_models_dir
 
 NODE_NAME = "node"
 RELEASES_NAME = "releases"
 LEAST_FREE_BYTES = 16 << 20
 
 
-def lasting_site_dir() -> Path:
+def get_lasting_site_dir() -> Path:
     """The default folder of `drlctl init` and `serve`: $DRLCTL_SITE, else `site` beside the folder of the user's models."""
-    return Path(os.environ.get("DRLCTL_SITE") or models_dir().with_name("site"))
+    return Path(os.environ.get("DRLCTL_SITE") or get_models_dir().with_name("site"))
 
 
-def temporary_site_dir() -> Path:
+def get_temporary_site_dir() -> Path:
     """The folder of the site of `drlctl up`, which occupies the folder above it."""
-    return lasting_site_dir() / "up" / "site"
+    return get_lasting_site_dir() / "up" / "site"
 
 
-def site_dir() -> Path:
+def find_site_dir() -> Path:
     """The site that commands use by default: the lasting one, unless only the temporary site of `drlctl up` is running."""
-    if is_occupied(temporary_site_dir().parent) and not is_served(lasting_site_dir()):
-        return temporary_site_dir()
-    return lasting_site_dir()
+    if is_occupied(get_temporary_site_dir().parent) and not is_served(get_lasting_site_dir()):
+        return get_temporary_site_dir()
+    return get_lasting_site_dir()
 
 
-def measured_dir(site: Path) -> Path:
+def get_measured_dir(site: Path) -> Path:
     """The folder of a site's recorded requests (drlctl/controller/recorder.py)."""
     return site / "measured"
 

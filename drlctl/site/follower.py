@@ -18,7 +18,7 @@ from drlctl.runtime.keys.keyring import hold_allowed
 from drlctl.runtime.messages import Membership, MembershipQuery, Place
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker, host_of, is_wildcard, port_of
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker, is_wildcard, parse_host, parse_port
 from drlctl.site.calls import CallAnswerer
 from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
@@ -87,7 +87,7 @@ class RunningMember:
         return self.machine.options
 
     def _use(self, machine: Machine) -> None:
-        above = {server.key: machine.addresses(server) for server in machine.membership.above}
+        above = {server.key: machine.list_addresses(server) for server in machine.membership.above}
         hold_allowed(self.folder / "keys", tuple(replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed))
         self.machine = machine
         self.is_saved = False
@@ -175,7 +175,7 @@ class Follower:
             self._dealers.pop(host).close()
         for host in hosts - self._dealers.keys():
             address = replace(self._member.machine, controller_host=host).controller
-            self._dealers[host] = self._context.dealer(address, is_watched=True, has_heartbeats=True, counts_attempts=True)
+            self._dealers[host] = self._context.open_dealer(address, is_watched=True, has_heartbeats=True, counts_attempts=True)
 
 
 def make_query(machine: Machine) -> MembershipQuery:
@@ -183,6 +183,6 @@ def make_query(machine: Machine) -> MembershipQuery:
     query = MembershipQuery(request_id=0, number=machine.membership.number)
     if machine.membership.tier == "device":
         return query
-    exact = machine.options.address or ("" if is_wildcard(machine.listen) else host_of(machine.listen))
+    exact = machine.options.address or ("" if is_wildcard(machine.listen) else parse_host(machine.listen))
     hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
-    return replace(query, place=Place(hosts=hosts, port=port_of(machine.listen)), is_exact=bool(exact))
+    return replace(query, place=Place(hosts=hosts, port=parse_port(machine.listen)), is_exact=bool(exact))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
-from drlctl.runtime.files import machine_dir
-from drlctl.runtime.keys.identity import with_key
+from drlctl.runtime.files import get_machine_dir
+from drlctl.runtime.keys.identity import insert_key
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.transport.sockets import from_this_host
-from drlctl.site.folder import NODE_NAME, is_occupied, is_served, site_dir
+from drlctl.site.folder import NODE_NAME, find_site_dir, is_occupied, is_served
 from drlctl.site.machine import Machine, read_machine
 from drlctl.site.members import has_members, read_members
 
@@ -18,7 +18,7 @@ NOTHING_RUNS = "no system is running on this host; start one, or give the --addr
 
 def list_machines() -> dict[Path, Machine]:
     """Folder -> machine, for the nodes in the site's folder, and then for the one that `drlctl join` runs.  Raises InvalidConfig."""
-    folders = [*sorted(site_dir().glob(f"{NODE_NAME}*")), machine_dir()]
+    folders = [*sorted(find_site_dir().glob(f"{NODE_NAME}*")), get_machine_dir()]
     return {folder: machine for folder in folders if (machine := read_machine(folder)) is not None}
 
 
@@ -38,18 +38,18 @@ def find_processes() -> tuple[dict[str, str], str]:
 
     Raises PeerLost if this host belongs to no site, and InvalidConfig.
     """
-    site = site_dir()
+    site = find_site_dir()
     machines = list_machines()
-    joined = machines.get(machine_dir())
+    joined = machines.get(get_machine_dir())
     if has_members(site) and (is_served(site) or joined is None or joined.controller_key == _read_key(site)):
         members = read_members(site)
         keys = site / "keys"
         controller = format_controller_address(site)
-        folders = [folder for folder in machines if members.machine(_read_key(folder))]
+        folders = [folder for folder in machines if members.find_member(_read_key(folder))]
     elif joined is not None:
-        keys = machine_dir() / "keys"
+        keys = get_machine_dir() / "keys"
         controller = joined.controller
-        folders = [machine_dir()]
+        folders = [get_machine_dir()]
     else:
         raise PeerLost(NOTHING_RUNS)
     nodes = {
@@ -62,13 +62,13 @@ def find_processes() -> tuple[dict[str, str], str]:
 
 def format_controller_address(site: Path) -> str:
     """The address at which this host reaches the controller of its site.  Raises InvalidConfig."""
-    return from_this_host(with_key(read_members(site).listen, _read_key(site)))
+    return from_this_host(insert_key(read_members(site).listen, _read_key(site)))
 
 
 def format_node_address(folder: Path, machine: Machine) -> str:
     """The address at which this host reaches the node of a machine."""
     if machine.needs_keys:
-        return from_this_host(with_key(machine.listen, _read_key(folder)))
+        return from_this_host(insert_key(machine.listen, _read_key(folder)))
     return machine.listen
 
 

@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
-from drlctl.runtime.files import encode_json, locked, read_with_spare, write_atomically, write_with_spare
+from drlctl.runtime.files import encode_json, hold_lock, read_with_spare, write_atomically, write_with_spare
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
@@ -29,7 +29,7 @@ from drlctl.runtime.messages.site import Host, MachineName
 from drlctl.runtime.training.data.allowed import DATASET
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, is_local, tcp_address
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, format_tcp_address, is_local
 from drlctl.site.members import HOW_TO_INVITE
 from drlctl.site.tokens import Token, to_sign
 
@@ -71,7 +71,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the node imports any code of its operator."""
         return bool(self.allowed_policies or self.networks) or any(path.startswith(DATASET) for path in (self.data or {}).values())
 
-    def changed(self, given: NodeOptions) -> NodeOptions:
+    def override(self, given: NodeOptions) -> NodeOptions:
         """A copy of these options, in which each option of `given` that is not None replaces the present one."""
         return replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
 
@@ -95,12 +95,12 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def above(self) -> tuple[str, ...]:
         """The addresses of all servers above, the preferred first."""
-        return tuple(address for server in self.membership.above for address in self.addresses(server))
+        return tuple(address for server in self.membership.above for address in self.list_addresses(server))
 
     @property
     def controller(self) -> str:
         """The address of the controller."""
-        return tcp_address(self.controller_host, self.controller_port, self.controller_key)
+        return format_tcp_address(self.controller_host, self.controller_port, self.controller_key)
 
     @property
     def is_person(self) -> bool:
@@ -112,22 +112,22 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         """The address on which its node listens."""
         if self.membership.tier == "device":
             return self.options.listen or DEVICE_LISTEN
-        return self.options.listen or everywhere(SERVER_PORT)
+        return self.options.listen or make_wildcard_address(SERVER_PORT)
 
     @property
     def needs_keys(self) -> bool:
         """Whether connections to its node need keys.  Only a device that other hosts cannot reach takes them without."""
         return self.membership.tier != "device" or not is_local(self.listen)
 
-    def addresses(self, server: ServerPlace) -> tuple[str, ...]:
+    def list_addresses(self, server: ServerPlace) -> tuple[str, ...]:
         """The addresses of a server above, the most likely first."""
-        return tuple(tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
+        return tuple(format_tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
 
 
-def everywhere(port: int) -> str:
+def make_wildcard_address(port: int) -> str:
     """The address for this port on all interfaces, with IPv6 if other machines need that."""
     has_ipv6 = has_only_ipv6() or any(":" in host for host in hosts_for_others())
-    return tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
+    return format_tcp_address("::" if has_ipv6 else "0.0.0.0", port)  # noqa: S104  # it has keys
 
 
 def read_machine(folder: Path) -> Machine | None:
@@ -142,7 +142,7 @@ def save_machine(folder: Path, machine: Machine) -> None:
     write_with_spare(folder / MACHINE_NAME, encode_json(machine))
 
 
-def machine_name(given: str = "") -> str:
+def choose_machine_name(given: str = "") -> str:
     """The given name, or else that of this host with the characters that a site allows.  Raises InvalidConfig."""
     name = given or re.sub(r"[^0-9A-Za-z_-]", "", socket.gethostname().partition(".")[0]).lstrip("_-")[:63] or "machine"
     try:
@@ -162,7 +162,7 @@ def check_host(host: str) -> None:
         raise InvalidConfig(f"expected the name or the IP address of a host, without a port; got {host!r}") from exc
 
 
-def own_key(folder: Path) -> OwnKey:
+def ensure_own_key(folder: Path) -> OwnKey:
     """The machine's key, which is made if it has none."""
     if not has_key(folder / "keys"):
         make_keys(folder / "keys")
@@ -175,14 +175,14 @@ def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
     A machine that joins again keeps its options, and its name unless one is given.
     Raises NotAllowed for a token that does not work, PeerLost, and InvalidConfig if the machine belongs to another site.
     """
-    with locked(folder / ".joining.lock"):
+    with hold_lock(folder / ".joining.lock"):
         return _join_unless_member(folder, token, name, host)
 
 
 def ask_membership(folder: Path, machine: Machine) -> Membership:
     """The membership as the controller tells it now.  Raises NotAllowed for a member that was removed, and PeerLost."""
     query = MembershipQuery(request_id=0)
-    return _ask(own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, ANSWER_S)[1]
+    return _ask(ensure_own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, ANSWER_S)[1]
 
 
 def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
@@ -213,9 +213,9 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
 def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: float) -> Machine:
     """Join with a new key, which is saved before the controller sees it, so that an interrupted attempt can reuse the token."""
     attempt = folder / "joining"
-    own = own_key(attempt)
+    own = ensure_own_key(attempt)
     known = read_machine(folder)
-    name = machine_name(name or (known.membership.name[:63] if known is not None else ""))
+    name = choose_machine_name(name or (known.membership.name[:63] if known is not None else ""))
     query = JoinQuery(request_id=0, name=name, key=own.public, proof=own.sign(to_sign(token.key.public)))
     host, membership = _ask(token.key, token.controller.hex(), hosts, token.port, query, limit_s)
     for file in ("http.token", "own.key"):
@@ -236,7 +236,9 @@ def _ask(
     reached = ""
     with Context() as context, contextlib.ExitStack() as stack:
         dealers = {
-            host: stack.enter_context(contextlib.closing(context.dealer(tcp_address(host, port, controller_key), is_watched=True, own=own)))
+            host: stack.enter_context(
+                contextlib.closing(context.open_dealer(format_tcp_address(host, port, controller_key), is_watched=True, own=own))
+            )
             for host in hosts
         }
         poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
@@ -276,7 +278,7 @@ def exchange(
     `on_call` gets each DeviceCall and its tensors.  Raises NotAllowed with the controller's reason, and MalformedMessage.
     """
     while dealer.monitor is not None and dealer.monitor.wait(0.0):
-        if dealer.next_change() == "opened":
+        if dealer.read_change() == "opened":
             dealer.send(to_frames(make_query()))
     newest = None
     while (frames := dealer.recv()) is not None:

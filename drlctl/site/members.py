@@ -13,14 +13,14 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, unknown_name
-from drlctl.runtime.files import encode_json, locked, read_with_spare, spare_of, write_json, write_with_spare
-from drlctl.runtime.keys.identity import curve_key, is_signed
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, describe_unknown_name
+from drlctl.runtime.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_json, write_with_spare
+from drlctl.runtime.keys.identity import derive_curve_key, is_signed
 from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
 from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
 from drlctl.runtime.messages.site import Member, MemberKind
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import from_this_host, host_of, is_wildcard
+from drlctl.runtime.transport.sockets import from_this_host, is_wildcard, parse_host
 from drlctl.site.folder import describe_disk
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 
@@ -56,7 +56,7 @@ class Invitation(msgspec.Struct, kw_only=True):
     @property
     def id(self) -> str:
         """The name by which operators know it."""
-        return token_id(self.key)
+        return get_token_id(self.key)
 
     def explain_refusal(self, now_s: float) -> str:
         """Why no further machine can join with it, as the rest of a sentence; empty if one can."""
@@ -65,7 +65,7 @@ class Invitation(msgspec.Struct, kw_only=True):
         if len(self.used_by) >= self.max_uses:
             return f"was used by {', '.join(self.used_by[:3])}" + (" and others" if len(self.used_by) > 3 else "")
         if now_s >= self.expires_at_s:
-            return f"expired at {time_text(self.expires_at_s)}"
+            return f"expired at {format_utc_minute(self.expires_at_s)}"
         return ""
 
 
@@ -105,15 +105,15 @@ class Members(msgspec.Struct, kw_only=True):
     def public_hosts(self) -> tuple[str, ...]:
         """The names under which other machines may reach the controller, the most likely first."""
         if self.hosts or not is_wildcard(self.listen):
-            return self.hosts[:MAX_HOSTS] or (host_of(self.listen),)
-        return tuple(hosts_for_others()[:MAX_HOSTS]) or (host_of(from_this_host(self.listen)),)
+            return self.hosts[:MAX_HOSTS] or (parse_host(self.listen),)
+        return tuple(hosts_for_others()[:MAX_HOSTS]) or (parse_host(from_this_host(self.listen)),)
 
     @property
     def everybody(self) -> list[Member]:
         """Machines and people."""
         return [*self.machines, *self.people]
 
-    def machine(self, key: str) -> Member | None:
+    def find_member(self, key: str) -> Member | None:
         """The machine or person with this key."""
         return next((member for member in self.everybody if member.key == key), None)
 
@@ -122,14 +122,14 @@ class Members(msgspec.Struct, kw_only=True):
         invitation = next((one for one in self.invitations if one.key == token_key), None)
         if invitation is None:
             raise NotAllowed(f"the controller does not know this token; {HOW_TO_INVITE}")
-        curve = curve_key(query.key)
+        curve = derive_curve_key(query.key)
         if not is_signed(to_sign(token_key), query.proof, query.key):
             raise NotAllowed("the machine has not proved that the key is its own")
-        if (known := self.machine(query.key)) is not None and known.token == invitation.id:
+        if (known := self.find_member(query.key)) is not None and known.token == invitation.id:
             return known
         if refusal := invitation.explain_refusal(now_s):
             raise NotAllowed(f"the token {invitation.id} {refusal}; {HOW_TO_INVITE}")
-        if curve in {curve_key(key) for key in (*self.keys, controller_key)}:
+        if curve in {derive_curve_key(key) for key in (*self.keys, controller_key)}:
             raise NotAllowed("the controller knows this key already, and a machine needs a new one")
         machine = self.add(query.name, query.key, invitation.tier)
         machine.token = invitation.id
@@ -153,7 +153,7 @@ class Members(msgspec.Struct, kw_only=True):
         """Remove a machine or a person, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""
         machine = next((machine for machine in self.everybody if machine.name == name), None)
         if machine is None:
-            raise InvalidInput(unknown_name("machine", name, [member.name for member in self.everybody]))
+            raise InvalidInput(describe_unknown_name("machine", name, [member.name for member in self.everybody]))
         self._get_list(machine.tier).remove(machine)
         self.removed.append(machine.key)
         self.removed_after = self.number
@@ -166,7 +166,7 @@ class Members(msgspec.Struct, kw_only=True):
         """Let no further machine join with a token.  Raises InvalidInput."""
         invitation = next((one for one in self.invitations if one.id == name), None)
         if invitation is None:
-            raise InvalidInput(unknown_name("token", name[:20], [one.id for one in self.invitations]))
+            raise InvalidInput(describe_unknown_name("token", name[:20], [one.id for one in self.invitations]))
         invitation.is_revoked = True
         return invitation
 
@@ -202,7 +202,7 @@ class Members(msgspec.Struct, kw_only=True):
     def _list_keys_of_people(self) -> list[Holder]:
         return [Holder(name=person.name, key=person.key, roles=ROLES_OF_PEOPLE[person.tier]) for person in self.people]
 
-    def keyring(self) -> list[Holder]:
+    def list_holders(self) -> list[Holder]:
         """The controller's keyring.  A removed machine may still connect, to hear that it was removed."""
         return [
             *self._list_keys_of_people(),
@@ -211,7 +211,7 @@ class Members(msgspec.Struct, kw_only=True):
             *(Holder(name=f"removed machine {key[:8]}", key=key, roles=("invited",)) for key in self.removed),
         ]
 
-    def membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
+    def make_membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
         """The membership of a machine: the part of the site that it may know."""
         if machine.tier not in TIERS:
             return Membership(name=machine.name, tier=machine.tier)
@@ -233,24 +233,24 @@ class Members(msgspec.Struct, kw_only=True):
         )
 
 
-def seen_from(place: Place, source: str) -> Place:
+def add_source_host(place: Place, source: str) -> Place:
     """The place with the host from which the server's connection came, which is its public one behind NAT."""
     return replace(place, hosts=tuple(dict.fromkeys((source, *place.hosts[:3]))))
 
 
-def token_id(key: str) -> str:
+def get_token_id(key: str) -> str:
     """The id of the token with this public key."""
     return key[:8]
 
 
-def time_text(at_s: float) -> str:
+def format_utc_minute(at_s: float) -> str:
     """A time in UTC, to the minute."""
     return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 def has_members(folder: Path) -> bool:
     """Whether `drlctl init` has made this folder."""
-    return (folder / MEMBERS_NAME).exists() or spare_of(folder / MEMBERS_NAME).exists()
+    return (folder / MEMBERS_NAME).exists() or get_spare_path(folder / MEMBERS_NAME).exists()
 
 
 def read_members(folder: Path) -> Members:
@@ -262,11 +262,11 @@ def read_members(folder: Path) -> Members:
 
 
 @contextlib.contextmanager
-def changing_members(folder: Path) -> Iterator[Members]:
+def edit_members(folder: Path) -> Iterator[Members]:
     """Yield the members under a lock.  Unless the block fails, save changes and update the keyring.  Raises InvalidConfig and OSError."""
     read_members(folder)  # a folder without a site gets no lock file
     path = folder / MEMBERS_NAME
-    with locked(folder / ".members.lock"):
+    with hold_lock(folder / ".members.lock"):
         before = read_members(folder)
         members = read_members(folder)
         yield members
@@ -274,8 +274,8 @@ def changing_members(folder: Path) -> Iterator[Members]:
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
             if members.removed != before.removed and describe_disk(folder, "") and path.read_bytes() == encode_json(before):
-                spare_of(path).unlink(missing_ok=True)  # its room takes the change
+                get_spare_path(path).unlink(missing_ok=True)  # its room takes the change
             write_json(path, members)
         with contextlib.suppress(OSError):  # the controller works without these copies
             write_with_spare(path, encode_json(members))
-            write_allowed(folder / "keys", members.keyring())
+            write_allowed(folder / "keys", members.list_holders())

@@ -29,7 +29,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.speeds import at_speeds, reported_speeds
+from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests
@@ -176,9 +176,9 @@ class EpisodePlayer:
 
     def _play(self, system: LiveSystem, order: PlayEpisode) -> PlayedEpisode | None:
         """Play the loaded episode.  Like a released policy, the policy gets the speeds that this device sees."""
-        speeds = reported_speeds(self._ask_status().telemetry, order.catalogue.model_version)
-        decisions = at_speeds(order.decisions, speeds)
-        catalogue = at_speeds(order.catalogue, speeds)
+        speeds = read_reported_speeds(self._ask_status().telemetry, order.catalogue.model_version)
+        decisions = fit_to_speeds(order.decisions, speeds)
+        catalogue = fit_to_speeds(order.catalogue, speeds)
         fallback = QueuePrice(catalogue)
         policy: Policy = fallback
         match order.policy:
@@ -192,7 +192,7 @@ class EpisodePlayer:
                 policy = Static("fixed", decision)
             case BundleFiles() as files:
                 bundle = open_bundle(files, Path("BUNDLE"))
-                policy = BundlePolicy(bundle.fitted(at_speeds(bundle.manifest.cost_model, speeds)))
+                policy = BundlePolicy(bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model, speeds)))
         return run_episode(
             system, policy, order.seed, num_requests=system.num_requests, fallback=fallback, count=self._check_wanted, device=order.device
         )

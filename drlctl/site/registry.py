@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from drlctl.monitoring.health import blame
 from drlctl.runtime.errors import DrlctlError, NotAllowed
-from drlctl.runtime.files import encode_json, file_state
+from drlctl.runtime.files import encode_json, read_file_state
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder, Keyring, hold_allowed
 from drlctl.runtime.messages import (
@@ -35,7 +35,7 @@ from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.site import Member
 from drlctl.site.description import read_description
 from drlctl.site.folder import describe_disk
-from drlctl.site.members import MEMBERS_NAME, Members, changing_members, read_members, seen_from
+from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class Registry:
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
             if (machine := self._by_key.get(sender.key)) is None:
                 raise NotAllowed(REMOVED if sender.key in self.members.removed else f"{sender.name} is not a machine of this site")
-            membership = replace(self._membership(machine), request_id=query.request_id)
+            membership = replace(self._make_membership(machine), request_id=query.request_id)
             if machine.tier == "trainer":
                 return replace(membership, machines=tuple(self.members.machines), description=read_description(self._folder))
         except (DrlctlError, OSError) as exc:
@@ -97,7 +97,7 @@ class Registry:
         if query.number is None or machine.tier not in TIERS:
             return membership
         self._followers[machine.key] = peer, query, source
-        if self._place(machine) != machine.place:
+        if self._find_place(machine) != machine.place:
             self._state = None
         self.confirm(machine.key, query.number)
         if self.is_ahead(machine.key):
@@ -134,7 +134,7 @@ class Registry:
         if fault := describe_disk(self._folder, self._error):
             yield blame("disk", "controller", fault)
 
-    def refusal(self, sender: Holder, message: Message) -> str:
+    def explain_refusal(self, sender: Holder, message: Message) -> str:
         """Why this sender may not send this message to the controller; empty if it may."""
         if sender.key not in self._by_key and sender.key in self.members.removed:
             return REMOVED
@@ -162,14 +162,14 @@ class Registry:
     def refresh(self) -> None:
         """Read the members again if they have changed."""
         try:
-            if self._state != self._files():
+            if self._state != self._stat_files():
                 self._read()
         except DrlctlError as exc:
             if not self._error:
                 log.error("the members of the site stay as they were: %s", exc)
             self._error = str(exc)
 
-    def changes(self, *, only_servers: bool = False) -> list[tuple[bytes, Membership | Refused]]:
+    def take_changes(self, *, only_servers: bool = False) -> list[tuple[bytes, Membership | Refused]]:
         """The memberships that have changed, each with its machine's connection."""
         self.refresh()
         if only_servers:
@@ -182,24 +182,24 @@ class Registry:
             if key not in self._by_key:
                 changes.append((self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED)))
             elif not self.is_ahead(key):
-                changes.append((self._followers[key][0], self._membership(self._by_key[key])))
+                changes.append((self._followers[key][0], self._make_membership(self._by_key[key])))
         return changes
 
     def _admit(self, token_key: str, query: JoinQuery) -> Membership:
-        with changing_members(self._folder) as members:
+        with edit_members(self._folder) as members:
             num_before = len(members.everybody)
             machine = members.admit(token_key, query, self._key, time.time())
         self._use(members)
         if len(members.everybody) > num_before:
             log_state("a machine has joined", {"name": machine.name, "tier": machine.tier})
-        return self._membership(machine)
+        return self._make_membership(machine)
 
     def _read(self) -> None:
         """Read the members, and add what only the controller knows.  That takes effect even if it cannot be saved."""
-        self._state = self._files()
+        self._state = self._stat_files()
         self._is_incomplete = False
         try:
-            with changing_members(self._folder) as members:
+            with edit_members(self._folder) as members:
                 self._complete(members)
             self._error = ""
         except OSError as exc:
@@ -212,7 +212,7 @@ class Registry:
         members.release = self._facts.release or members.release
         members.machines.sort(key=lambda machine: machine.name in self._facts.silent_clouds)  # edges and jobs use the first cloud
         for machine in members.machines:
-            machine.place = self._place(machine)
+            machine.place = self._find_place(machine)
             if members.has_lost(self._confirmed.get(machine.key, 0)):
                 members.ahead[machine.name] = self._confirmed[machine.key]
 
@@ -224,25 +224,27 @@ class Registry:
         self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
         self._by_key = {member.key: member for member in members.everybody}
         self._hosts = members.public_hosts
-        holders = members.keyring()
+        holders = members.list_holders()
         with suppress(OSError):  # with the file, a new token works at once
             if (self._folder / "keys" / "allowed.json").read_bytes() == encode_json(holders):
                 holders = []
         hold_allowed(self._folder / "keys", tuple(holders))
 
-    def _place(self, machine: Member) -> Place | None:
+    def _find_place(self, machine: Member) -> Place | None:
         if machine.key not in self._followers or machine.tier == "device":
             return machine.place
         _, query, source = self._followers[machine.key]
         if query.place is None or query.is_exact:
             return query.place or machine.place
         if source:
-            return seen_from(query.place, source)
+            return add_source_host(query.place, source)
         return Place(port=query.place.port)
 
-    def _membership(self, machine: Member) -> Membership:
+    def _make_membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self.members  # a device hears of no other device
-        return replace(members.membership(machine, self._key, has_direct_route=self._facts.has_direct_route), controller_hosts=self._hosts)
+        return replace(
+            members.make_membership(machine, self._key, has_direct_route=self._facts.has_direct_route), controller_hosts=self._hosts
+        )
 
-    def _files(self) -> object:
-        return file_state(self._folder / MEMBERS_NAME), file_state(self._folder / "keys" / "allowed.json")
+    def _stat_files(self) -> object:
+        return read_file_state(self._folder / MEMBERS_NAME), read_file_state(self._folder / "keys" / "allowed.json")

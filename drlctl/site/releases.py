@@ -30,9 +30,9 @@ from drlctl.runtime.artifacts.release import (
     read_release,
     write_release,
 )
-from drlctl.runtime.artifacts.store import ArtifactStore, stored_files
-from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, unknown_name
-from drlctl.runtime.files import encode_json, locked, read_with_spare, spare_of, write_with_spare
+from drlctl.runtime.artifacts.store import ArtifactStore, list_stored_files
+from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, describe_unknown_name
+from drlctl.runtime.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_with_spare
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
@@ -93,7 +93,7 @@ class ReleaseFolder:
             return self._read_file(path, number, signers)
         except InvalidRelease:
             with suppress(InvalidRelease):
-                return self._read_file(spare_of(path), number, signers)
+                return self._read_file(get_spare_path(path), number, signers)
             raise
 
     def _read_file(self, path: Path, number: int, signers: frozenset[str] | None) -> StoredRelease:
@@ -104,9 +104,9 @@ class ReleaseFolder:
             raise InvalidRelease(f"cannot read release {number} from {path}: {exc}; restore it from a backup") from exc
         if release.number != number or (signers is not None and not is_signed_by(data, signers)):
             raise InvalidRelease(f"{path} was changed, or no trusted key has signed it; make it again with `drlctl release`")
-        return StoredRelease(release, _file_of("release", data))
+        return StoredRelease(release, _describe_file("release", data))
 
-    def readable(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
+    def read_intact(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
         """Read the releases with these numbers, and skip damaged ones."""
         for number in numbers:
             with suppress(InvalidRelease):  # whoever needs a damaged one gets the error
@@ -115,32 +115,32 @@ class ReleaseFolder:
     def policy(self, release: Release, model: str) -> ModelPolicy:
         """The policy of one of a release's models.  Raises InvalidRelease and InvalidBundle."""
         if model not in release.policies:
-            raise InvalidRelease(unknown_name("model of the site", model, list(release.policies)))
+            raise InvalidRelease(describe_unknown_name("model of the site", model, list(release.policies)))
         released = release.policies[model]
-        return open_policy(released.chooser, [self._content(file) for file in released.files])
+        return open_policy(released.chooser, [self._read_content(file) for file in released.files])
 
     def manifest(self, model: ReleasedModel) -> Manifest:
         """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
-        return parse_manifest(self._content(model.manifest), f"the manifest of {model.model!r} in {self._files}")
+        return parse_manifest(self._read_content(model.manifest), f"the manifest of {model.model!r} in {self._files}")
 
-    def model_dir(self, model: ReleasedModel) -> Path:
+    def get_model_dir(self, model: ReleasedModel) -> Path:
         """The site's own copy of a released model's folder, with its examples."""
         return self._models / model.manifest.sha256
 
     def check_files(self, stored: StoredRelease) -> None:
         """Raise InvalidRelease unless nodes can fetch all files of the release."""
-        self._content(stored.file)
+        self._read_content(stored.file)
         for model in stored.release.models:
-            for file in stored_files(self.manifest(model)):
-                self._content(file)
+            for file in list_stored_files(self.manifest(model)):
+                self._read_content(file)
 
-    def _content(self, file: StoredFile) -> bytes:
+    def _read_content(self, file: StoredFile) -> bytes:
         data = self.store.read(file.sha256) if file.num_bytes else b""
         if data is None:
             raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; {RESTORE_FILE}")
         return data
 
-    def last_order(self) -> Order | None:
+    def read_last_order(self) -> Order | None:
         """The operator's last order; None if there was none.  Raises InvalidRelease."""
         return read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
 
@@ -154,15 +154,15 @@ class ReleaseFolder:
         """The file of the state."""
         return self.path / "rollout.json"
 
-    def present(self) -> int:
+    def find_present(self) -> int:
         """The number of the release in use, or of the one with which the controller will start; 0 for none."""
-        order = self.last_order()
+        order = self.read_last_order()
         return self.state().view.present or (order.number if order is not None else 0)
 
     def coming(self) -> tuple[int, RolloutMode]:
         """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
         state = self.state()
-        order = self.last_order()
+        order = self.read_last_order()
         if order is not None and order.id > state.order_id:
             return (order.number, order.mode)
         return (state.view.candidate, state.mode)
@@ -170,35 +170,35 @@ class ReleaseFolder:
     # ------------------------------------------------------------ writing
 
     @contextmanager
-    def writing(self) -> Iterator[None]:
+    def hold_lock(self) -> Iterator[None]:
         """Let no other process add or remove releases during the block.  Raises NotStored in place of OSError."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-            with locked(self.path / ".lock"):
+            with hold_lock(self.path / ".lock"):
                 yield
         except OSError as exc:
             raise NotStored(f"cannot write to {self.path.parent}: {exc.strerror}") from exc
 
     def add_model(self, model_dir: Path) -> ReleasedModel:
-        """Copy the files of a built model, within `writing`.  Raises UnknownModel and NotStored."""
+        """Copy the files of a built model, within `hold_lock`.  Raises UnknownModel and NotStored."""
         manifest = load_manifest(model_dir)
-        for file in stored_files(manifest):
+        for file in list_stored_files(manifest):
             if self.store.read(file.sha256) is None:
                 self.store.keep(file.sha256, read_stored(model_dir, file))
         file = self._keep(MANIFEST_NAME, (model_dir / MANIFEST_NAME).read_bytes())
         released = ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
-        copy = self.model_dir(released)
+        copy = self.get_model_dir(released)
         if copy.resolve() != model_dir.resolve():
             shutil.copytree(model_dir, copy, copy_function=shutil.copyfile, dirs_exist_ok=True)
         return released
 
     def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
-        """Copy the files of a policy, within `writing`.  Raises NotStored."""
+        """Copy the files of a policy, within `hold_lock`.  Raises NotStored."""
         digest, files = pack_policy(policy)
         return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
 
     def add(self, draft: Release, key: OwnKey) -> StoredRelease:
-        """Write a release under the next number, within `writing`.  It is signed with `key`.  Raises NotStored."""
+        """Write a release under the next number, within `hold_lock`.  It is signed with `key`.  Raises NotStored."""
         release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
@@ -208,8 +208,8 @@ class ReleaseFolder:
         return stored
 
     def order(self, number: int, mode: RolloutMode) -> Order:
-        """Tell the controller to bring a release into use, within `writing`."""
-        last = self.last_order()
+        """Tell the controller to bring a release into use, within `hold_lock`."""
+        last = self.read_last_order()
         order = Order(id=max(last.id if last is not None else 0, self.state().order_id) + 1, number=number, mode=mode)
         write_with_spare(self.path / "order.json", encode_json(order))
         return order
@@ -219,19 +219,19 @@ class ReleaseFolder:
         write_with_spare(self.state_path, encode_json(state))
 
     def _keep(self, name: str, data: bytes) -> StoredFile:
-        file = _file_of(name, data)
+        file = _describe_file(name, data)
         if data and self.store.read(file.sha256) is None:
             self.store.keep(file.sha256, data)
         return file
 
     def _remove_old(self) -> None:
         state = self.state()
-        order = self.last_order()
+        order = self.read_last_order()
         numbers = self.numbers()
         kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, order.number if order else 0}
         needed: set[str] = set()
-        for release, file in self.readable(sorted(kept)):
-            models = [one for model in release.models for one in (model.manifest, *stored_files(self.manifest(model)))]
+        for release, file in self.read_intact(sorted(kept)):
+            models = [one for model in release.models for one in (model.manifest, *list_stored_files(self.manifest(model)))]
             needed.update(one.sha256 for one in (file, *release.policy_files, *models))
         for number in set(numbers) - kept:
             for path in self.path.glob(f"{number}.*"):
@@ -242,7 +242,7 @@ class ReleaseFolder:
                 shutil.rmtree(self._models / path.name, ignore_errors=True)
 
 
-def site_key(site: Path) -> OwnKey:
+def read_site_key(site: Path) -> OwnKey:
     """The key that signs a site's releases.  Raises InvalidConfig if the folder is no site."""
     if not has_key(site / "keys"):
         raise InvalidConfig(f"{site} is no site: run this on the controller's host, and name the folder with --site if it is another one")
@@ -255,8 +255,8 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
     Raises InvalidRelease and NotStored.
     """
     folder = ReleaseFolder(site)
-    site_key(site)
-    with folder.writing():
+    read_site_key(site)
+    with folder.hold_lock():
         state = folder.state()
         coming, mode = folder.coming()
         if (coming or state.has_failed) and state.view.present:
@@ -264,9 +264,9 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
         elif state.earlier:
             number = state.earlier[-1]
         else:
-            raise InvalidRelease(f"no release is left that was in use before release {folder.present()}")
+            raise InvalidRelease(f"no release is left that was in use before release {folder.find_present()}")
         return folder.read(number).release, folder.order(number, "back")
 
 
-def _file_of(name: str, data: bytes) -> StoredFile:
+def _describe_file(name: str, data: bytes) -> StoredFile:
     return StoredFile(path=name, sha256=hashlib.sha256(data).hexdigest(), num_bytes=len(data))

@@ -39,14 +39,14 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
 def encode_token(token: Token) -> str:
     """The tier, a dot, and Base64 of the content with a checksum against errors in copying."""
     data = msgspec.msgpack.encode(token)
-    return f"{token.tier}.{base64.urlsafe_b64encode(data + _checksum(data)).decode().rstrip('=')}"
+    return f"{token.tier}.{base64.urlsafe_b64encode(data + _compute_checksum(data)).decode().rstrip('=')}"
 
 
 def decode_token(text: str) -> Token:
     """The token in a text, which may be broken into lines.  Raises InvalidInput."""
     try:
         data = base64.urlsafe_b64decode("".join(text.split()).rpartition(".")[2] + "==")
-        if data[-4:] != _checksum(data[:-4]):
+        if data[-4:] != _compute_checksum(data[:-4]):
             raise ValueError("wrong checksum")
         return msgspec.msgpack.decode(data[:-4], type=Token)
     except (ValueError, msgspec.MsgspecError) as exc:
@@ -60,5 +60,5 @@ def to_sign(token_key: str) -> bytes:
     return f"drlctl join {token_key}".encode()
 
 
-def _checksum(data: bytes) -> bytes:
+def _compute_checksum(data: bytes) -> bytes:
     return zlib.crc32(data).to_bytes(4)

@@ -16,24 +16,24 @@ from pathlib import Path
 import msgspec
 
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import training_notice, training_steps
+from drlctl.envs.simulation.supported import choose_training_steps, describe_training_gaps
 from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import for_evaluation
-from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
+from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from drlctl.experiments.studies.policies.comparison import compare
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Simulated, simulator_for
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Simulated, choose_simulator
 from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.experiments.studies.policies.summary import Summary, heuristics_among
+from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.files import write_json
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.workflows.comparison.matchup import live_matchup
-from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names
+from drlctl.workflows.comparison.matchup import open_live_matchup
+from drlctl.workflows.comparison.policies import LEARNED, get_default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
 from drlctl.workflows.profiles.profiling import ensure_pair
 
@@ -89,17 +89,17 @@ class Steps:
         note(f"      done in {self.seconds[name]:.1f} s")
 
 
-def shortened(scenario: Scenario) -> Scenario:
+def shorten_training(scenario: Scenario) -> Scenario:
     """The scenario with a training of at most MAX_TIMESTEPS decisions, unless it sets its own number."""
-    if scenario.training.timesteps or training_steps(scenario) <= MAX_TIMESTEPS:
+    if scenario.training.timesteps or choose_training_steps(scenario) <= MAX_TIMESTEPS:
         return scenario
     training = msgspec.structs.replace(scenario.training, timesteps=MAX_TIMESTEPS, num_envs=scenario.training.num_envs or NUM_ENVS)
     return msgspec.structs.replace(scenario, training=training)
 
 
-def quickened(scenario: Scenario) -> Scenario:
+def make_quick(scenario: Scenario) -> Scenario:
     """The scenario with little training and one short live episode per policy, to see that it works."""
-    training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, training_steps(scenario)))
+    training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, choose_training_steps(scenario)))
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
     seeds = scenario.evaluation.seeds[:1]
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
@@ -112,18 +112,22 @@ def quickened(scenario: Scenario) -> Scenario:
 def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    scenario = quickened(scenario) if quick else shortened(scenario)
-    note(*scenario.topology.emulation_notice(), *training_notice(scenario))
+    scenario = make_quick(scenario) if quick else shorten_training(scenario)
+    note(*scenario.topology.describe_emulation(), *describe_training_gaps(scenario))
     scenario, profile = ensure_pair(scenario)
-    seeds = range(FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else scenario.episodes_like(NUM_EPISODES[simulator_for(scenario, ())])))
-    folder = create_run(root, for_evaluation(scenario), seeds=seeds, learned=LEARNED, name=name)
+    seeds = range(
+        FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())]))
+    )
+    folder = create_run(root, adapt_for_evaluation(scenario), seeds=seeds, learned=LEARNED, name=name)
     save_profile(profile, folder.profile)
     evaluated, bundle, simulated = learn_and_simulate(steps, scenario, profile, seed, seeds, folder)
     summary = summarise(folder.load_info(), evaluated, simulated.results, simulator=simulated.simulator)
     write_json(folder.summary, summary)
     live = check_live(steps, evaluated, profile, bundle, summary, folder)
     with steps.step("report", "write the report"):
-        summary = msgspec.structs.replace(summary, sim_to_live=sim_to_live(read_records(RunFolder(folder.live).records), simulated.results))
+        summary = msgspec.structs.replace(
+            summary, sim_to_live=compare_sim_to_live(read_records(RunFolder(folder.live).records), simulated.results)
+        )
         write_json(folder.summary, summary)
         write_report(folder)
     return DemoResult(
@@ -139,13 +143,13 @@ def learn_and_simulate(
     During the training, a second process builds the model and simulates the heuristics.
     Returns the evaluated scenario with the tuned factors, the folder of the bundle, and the results.
     """
-    timesteps = training_steps(scenario)
-    names = tuple(name for name in default_simulated_names(scenario) if name not in LEFT_OUT)
+    timesteps = choose_training_steps(scenario)
+    names = tuple(name for name in get_default_simulated_names(scenario) if name not in LEFT_OUT)
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         model = pool.submit(ensure_model, scenario.model)
         with steps.step("train", f"tune the best rule and train a policy in the simulator, {timesteps} decisions") as line:
-            scenario = with_queue_factors(scenario, profile)
-            rules = SimulatedPart(scenario=for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
+            scenario = add_queue_factors(scenario, profile)
+            rules = SimulatedPart(scenario=adapt_for_evaluation(scenario), profile=profile, names=names, seeds=seeds)
             of_rules = pool.submit(simulate_part, rules)
             trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=line, num_evaluations=NUM_EVALUATIONS)
         with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
@@ -157,14 +161,14 @@ def learn_and_simulate(
 
 def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path, summary: Summary, folder: RunFolder) -> Summary:
     """Run the first of the simulated episodes live on a site: the released bundle, and the cheapest heuristic."""
-    names = heuristics_among(summary.policies, LEARNED)[:1]
+    names = select_heuristics(summary.policies, LEARNED)[:1]
     num_episodes = min(len(evaluated.evaluation.seeds), NUM_LIVE_EPISODES)
     seeds = summary.seeds[:num_episodes]
     evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
     scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)
     with (
         steps.step("live", f"deploy the policy on a live site, and compare it with {names[0]}") as line,
-        live_matchup(scenario, profile, names, bundle) as matchup,
+        open_live_matchup(scenario, profile, names, bundle) as matchup,
     ):
         check = create_run(folder.path, scenario, seeds=seeds, learned=LEARNED, name=folder.live.name)
         return compare(msgspec.structs.replace(matchup, make_simulator=None), check, line)

@@ -13,12 +13,12 @@ from typing import Literal
 import msgspec
 import psutil
 
-from drlctl.envs.scenario import load_scenario, shipped_scenarios
+from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.extras import install_command, requirements
-from drlctl.runtime.files import cache_dir, models_dir
-from drlctl.runtime.host.limits import memory_limit_bytes, usable_processors
+from drlctl.runtime.extras import format_install_command, list_requirements
+from drlctl.runtime.files import get_cache_dir, get_models_dir
+from drlctl.runtime.host.limits import count_usable_processors, read_memory_limit_bytes
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
@@ -48,16 +48,16 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 def examine() -> list[Check]:
     """Run all checks.  `fail`: drlctl does not work here; `warn`: a part of it does not."""
     return [
-        _python(),
-        *map(_packages, ("", "site", "train", "report")),
-        _inference(),
-        _cores(),
-        _threads(),
-        _memory(),
-        _loopback(),
-        _cache(),
-        _models(),
-        *map(_scenario, shipped_scenarios()),
+        _check_python(),
+        *map(_check_packages, ("", "site", "train", "report")),
+        _check_inference(),
+        _check_cores(),
+        _check_threads(),
+        _check_memory(),
+        _check_loopback(),
+        _check_cache(),
+        _check_models(),
+        *map(_check_scenario, list_shipped_scenarios()),
     ]
 
 
@@ -66,35 +66,35 @@ def is_fit(checks: list[Check]) -> bool:
     return all(check.verdict != "fail" for check in checks)
 
 
-def _python() -> Check:
+def _check_python() -> Check:
     version = find_version("drlctl") or "not installed"
     detail = f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl {version}"
     return Check(name="python", verdict="ok", detail=detail)
 
 
-def _packages(extra: str) -> Check:
-    """The packages of an extra, or with "" those that drlctl always needs.  `_inference` checks ONNX Runtime."""
-    found = {name: find_version(name) for name in requirements(extra) if name != "onnxruntime"}
+def _check_packages(extra: str) -> Check:
+    """The packages of an extra, or with "" those that drlctl always needs.  `_check_inference` checks ONNX Runtime."""
+    found = {name: find_version(name) for name in list_requirements(extra) if name != "onnxruntime"}
     detail = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
     name = f"extra {extra}" if extra else "packages"
     if all(found.values()):
         return Check(name=name, verdict="ok", detail=detail)
-    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=install_command(extra))
+    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=format_install_command(extra))
 
 
-def _inference() -> Check:
+def _check_inference() -> Check:
     """Check ONNX Runtime by importing it, because several packages contain it, each with other execution providers."""
     try:
         import onnxruntime as ort
     except ImportError as exc:
-        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix=install_command(""))
+        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix=format_install_command(""))
     available = ort.get_available_providers()
     names = [name for name, provider in PROVIDERS.items() if provider.full_name in available]
     return Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}")
 
 
-def _cores() -> Check:
-    usable = usable_processors()
+def _check_cores() -> Check:
+    usable = count_usable_processors()
     load = f", load {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else ""
     few = usable < MIN_CORES
     if few:
@@ -104,7 +104,7 @@ def _cores() -> Check:
     return Check(name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable{load}", fix=fix)
 
 
-def _threads() -> Check:
+def _check_threads() -> Check:
     found = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
     many = any(value != "1" for value in found.values())
     detail = ", ".join(f"{name}={value}" for name, value in found.items()) or "one per process (drlctl's default)"
@@ -115,8 +115,8 @@ def _threads() -> Check:
     return Check(name="threads", verdict="warn" if many else "ok", detail=detail, fix=fix)
 
 
-def _memory() -> Check:
-    free = min(psutil.virtual_memory().available, memory_limit_bytes())
+def _check_memory() -> Check:
+    free = min(psutil.virtual_memory().available, read_memory_limit_bytes())
     low = free < MIN_FREE_BYTES
     return Check(
         name="memory",
@@ -126,7 +126,7 @@ def _memory() -> Check:
     )
 
 
-def _loopback() -> Check:
+def _check_loopback() -> Check:
     try:
         seconds = sorted(_echo(NUM_ECHOES))
     except (DrlctlError, OSError) as exc:
@@ -140,7 +140,7 @@ def _loopback() -> Check:
 def _echo(count: int) -> list[float]:
     """Seconds of `count` round trips between two sockets of this process."""
     seconds = []
-    with Context() as context, closing(context.router()) as router, closing(context.dealer(router.address)) as dealer:
+    with Context() as context, closing(context.open_router()) as router, closing(context.open_dealer(router.address)) as dealer:
         here = Poller([dealer])
         there = Poller([router])
         for sequence in range(count):
@@ -159,9 +159,9 @@ def _echo(count: int) -> list[float]:
     return seconds
 
 
-def _cache() -> Check:
+def _check_cache() -> Check:
     try:
-        folder = cache_dir()
+        folder = get_cache_dir()
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=folder):
             pass
@@ -174,9 +174,9 @@ def _cache() -> Check:
     return Check(name="cache", verdict="ok", detail=detail)
 
 
-def _models() -> Check:
+def _check_models() -> Check:
     found = []
-    for path in sorted({*cache_dir().rglob(MANIFEST_NAME), *models_dir().rglob(MANIFEST_NAME)}):
+    for path in sorted({*get_cache_dir().rglob(MANIFEST_NAME), *get_models_dir().rglob(MANIFEST_NAME)}):
         try:
             manifest = load_manifest(path.parent)
         except DrlctlError as exc:
@@ -187,14 +187,14 @@ def _models() -> Check:
         fix = ""
     else:
         fix = "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra train)"
-    return Check(name="models", verdict="ok" if found else "warn", detail=_counted(kinds) or "none", fix=fix)
+    return Check(name="models", verdict="ok" if found else "warn", detail=_format_builds(kinds) or "none", fix=fix)
 
 
-def _counted(kinds: Counter[str]) -> str:
+def _format_builds(kinds: Counter[str]) -> str:
     return "; ".join(kind if count == 1 else f"{kind} in {count} builds" for kind, count in kinds.items())
 
 
-def _scenario(name: str) -> Check:
+def _check_scenario(name: str) -> Check:
     try:
         scenario = load_scenario(name)
     except DrlctlError as exc:

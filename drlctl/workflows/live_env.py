@@ -7,15 +7,15 @@ from typing import Any
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.cost.speeds import at_speeds, reported_speeds
+from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.site.devices import SiteDevice, ask_status
-from drlctl.site.folder import site_dir
-from drlctl.workflows.training.measured_site import measured_site
+from drlctl.site.folder import find_site_dir
+from drlctl.workflows.training.measured_site import fit_site_world
 
 
 def make_live(
@@ -46,14 +46,14 @@ def make_live(
         return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
     if scenario or profile or split != "test":
         raise InvalidInput("a site has its own description and measurements; leave out `scenario`, `profile` and `split`")
-    found = measured_site(site_dir() if site is True else Path(site), model, only_connected=True)
+    found = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
     names = [one.name for one in found.devices]
     if device and device not in names:
-        raise InvalidInput(unknown_name("connected device with requests", device, names))
+        raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
     index = names.index(device) if device else 0
     world = Pair(found.pair.scenario, found.live_profile)
     decisions = found.keep_allowed(found.policy.bundle)
-    speeds = reported_speeds(ask_status(found.folder, names[index]).telemetry, world.profile.model_version)
-    cost_model = at_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
+    speeds = read_reported_speeds(ask_status(found.folder, names[index]).telemetry, world.profile.model_version)
+    cost_model = fit_to_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
     system = SiteDevice(found.folder, names[index], world, found.model_dir, decisions, index=index, waits=waits)
     return OffloadEnv(system, cost_model, **options)

@@ -17,7 +17,7 @@ from drlctl.agents.tuning.tau_rules import TUNED_TAUS
 from drlctl.console.output import note
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import Pair
-from drlctl.envs.simulation.supported import training_steps
+from drlctl.envs.simulation.supported import choose_training_steps
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.progress import Progress
@@ -53,7 +53,7 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             scenario,
             profile,
             seed=training.seed,
-            timesteps=min(training.timesteps or training_steps(scenario), MOST_EPISODES * scenario.num_requests),
+            timesteps=min(training.timesteps or choose_training_steps(scenario), MOST_EPISODES * scenario.num_requests),
             config=training.config,
             decisions=training.decisions,
             out_dir=out / TAU_NAME,
@@ -77,7 +77,7 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
     site = plan.site
     if job is None or (world := _find_world(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
         return None
-    save_bundle(bundle.fitted(replace(bundle.manifest.cost_model, objective=world.scenario.objective)), site.scratch / TAU_NAME)
+    save_bundle(bundle.replace_cost_model(replace(bundle.manifest.cost_model, objective=world.scenario.objective)), site.scratch / TAU_NAME)
     rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(world.scenario.fit)]
     folder, _ = evaluate_simulated(
         *world,

@@ -19,8 +19,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.host.limits import usable_processors
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.host.limits import count_usable_processors
+from drlctl.runtime.progress import Progress, ignore_progress
 
 Result = TypeVar("Result")
 Files = dict[str, bytes]
@@ -63,7 +63,7 @@ def spread(
     parts: Sequence[Part],
     *,
     ray: str = "",
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> Iterator[tuple[Part, Result]]:
     """Call the function for every part, and yield each part with its result when it is done.
 
@@ -73,13 +73,13 @@ def spread(
     Raises what the function raises; InvalidInput if no cluster answers at the address, SystemFailure if a part loses worker after worker.
     """
     shares = _Shares(progress, len(parts))
-    processes = min(int(usable_processors()), len(parts))
+    processes = min(int(count_usable_processors()), len(parts))
     if not ray and processes <= 1:
         for index, part in enumerate(parts):
-            yield part, function(part, shares.of(index, part))
+            yield part, function(part, shares.make_callback(index, part))
             shares.done(index)
         return
-    with _ray_workers(function, ray) if ray else _local_workers(function, processes) as workers:
+    with _start_ray_workers(function, ray) if ray else _start_local_workers(function, processes) as workers:
         yield from _run(workers, parts, shares)
 
 
@@ -91,7 +91,7 @@ class _Shares:
         self._shares = dict[int, float]()
         self._num_parts = num_parts
 
-    def of(self, index: int, part: Part) -> Progress:
+    def make_callback(self, index: int, part: Part) -> Progress:
         """The progress callback of one part."""
 
         def show(step: str, share: float) -> None:
@@ -125,7 +125,7 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> I
     running: dict[Future[Result], int] = {}
 
     def read_news() -> None:
-        for index, step, share, files in _received(workers.news):
+        for index, step, share, files in _drain_news(workers.news):
             part, show = known[index]
             for name, content in files.items():
                 assert part.folder is not None, "only a part with a folder sends files"
@@ -136,7 +136,7 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> I
     while True:
         while len(running) < workers.capacity() and (following := next(waiting, None)) is not None:
             index, part = following
-            known[index] = part, shares.of(index, part)
+            known[index] = part, shares.make_callback(index, part)
             running[workers.start(index, part)] = index
         if not running:
             return
@@ -162,7 +162,7 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> I
 
 
 @contextlib.contextmanager
-def _local_workers(function: Function[Result], capacity: int) -> Iterator[_Workers[Result]]:
+def _start_local_workers(function: Function[Result], capacity: int) -> Iterator[_Workers[Result]]:
     """Processes of this host.  They work in the parts' own folders."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # the processes inherit it, and share the processors
     context = multiprocessing.get_context("spawn")
@@ -179,7 +179,7 @@ def _work_here(function: Function[Result], index: int, part: Part, news: Any) ->
     return function(part, lambda step, share: news.put(News(index, step, share, {})))
 
 
-def _received(news: Any) -> Iterator[News]:
+def _drain_news(news: Any) -> Iterator[News]:
     with contextlib.suppress(queue.Empty):
         while True:
             yield news.get(block=False)
@@ -189,7 +189,7 @@ def _received(news: Any) -> Iterator[News]:
 
 
 @contextlib.contextmanager
-def _ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[Result]]:
+def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[Result]]:
     """The processors of a Ray cluster.  Ray places the tasks, and this module repeats those whose worker was lost."""
     import ray
     from ray.exceptions import RayError, RayTaskError
@@ -204,15 +204,15 @@ def _ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[
     news = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})  # here, it cannot get lost
     work: Any = ray.remote(num_cpus=1, max_retries=0)(_work_there)
 
-    def capacity() -> int:  # hosts may join and leave
+    def count_processors() -> int:  # hosts may join and leave
         return max(1, int(ray.cluster_resources().get("CPU", 1)))
 
     def start(index: int, part: Part) -> Future[Result]:
-        files = _changed_files(part.folder, {}) if part.folder is not None else None
+        files = _read_changed_files(part.folder, {}) if part.folder is not None else None
         future: Future[Result] = work.remote(function, index, part, files, news).future()
         return future
 
-    def result(future: Future[Result]) -> Result:
+    def get_result(future: Future[Result]) -> Result:
         try:
             return future.result()
         except RayTaskError as exc:
@@ -221,7 +221,7 @@ def _ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[
             raise PeerLost(str(exc)) from exc
 
     try:
-        yield _Workers(capacity, start, result, news)
+        yield _Workers(count_processors, start, get_result, news)
     finally:
         ray.shutdown()
 
@@ -236,17 +236,17 @@ def _work_there(function: Function[Result], index: int, part: Part, files: Files
         for name, content in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
-        _changed_files(folder, seen)
+        _read_changed_files(folder, seen)
 
         def report(step: str, share: float) -> None:
-            news.put(News(index, step, share, _changed_files(folder, seen)))
+            news.put(News(index, step, share, _read_changed_files(folder, seen)))
 
         result = function(part._replace(folder=folder), report)
         report("done", 1.0)
         return result
 
 
-def _changed_files(folder: Path, seen: dict[str, tuple[int, int]]) -> Files:
+def _read_changed_files(folder: Path, seen: dict[str, tuple[int, int]]) -> Files:
     """The files below the folder that are not in `seen`, which maps names to times and sizes and is updated."""
     changed = {}
     for path in sorted(path for path in folder.rglob("*") if path.is_file()):

@@ -53,7 +53,7 @@ _UNREACHABLE_COST = 1e9
 TINY_COST = 1e-9
 
 
-def decisions_digest(decisions: Sequence[Decision]) -> str:
+def hash_decisions(decisions: Sequence[Decision]) -> str:
     """SHA-256 of decisions in their order."""
     return hashlib.sha256(msgspec.json.encode(tuple(decisions))).hexdigest()
 
@@ -61,22 +61,22 @@ def decisions_digest(decisions: Sequence[Decision]) -> str:
 def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
     """The cost model of at most `limit` of the decisions, in their order.  The same arguments give the same catalogue.
 
-    The catalogue always contains the decisions from `always_included`.  Raises InvalidInput if `limit` is smaller than their number.
+    The catalogue always contains the decisions from `list_always_included`.  Raises InvalidInput if `limit` is smaller than their number.
     """
-    always = always_included(cost_model_all)
+    always = list_always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
         raise InvalidInput(f"a catalogue of this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
-    return cost_model_all.restrict(_chosen(cost_model_all, limit, samples))
+    return cost_model_all.restrict(_choose_decisions(cost_model_all, limit, samples))
 
 
 @functools.lru_cache(maxsize=16)
-def _chosen(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
+def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
     """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
-    indices = _cover(_relative_costs(cost_model, samples, seed=0), always_included(cost_model), limit)
+    indices = _cover(_sample_regrets(cost_model, samples, seed=0), list_always_included(cost_model), limit)
     return tuple(cost_model.decisions[index] for index in indices)
 
 
-def catalogue_for_any_machines(cost_model_all: CostModel, subsets: Sequence[Sequence[int]] = (), samples: int = 100) -> CostModel:
+def build_general_catalogue(cost_model_all: CostModel, subsets: Sequence[Sequence[int]] = (), samples: int = 100) -> CostModel:
     """Build a catalogue for unknown machine speeds and picture sizes, from `samples` states for each of many combinations of them.
 
     `subsets`: growing sets of decision indices.  A device may be limited to one of them, so each gets a share of the catalogue.
@@ -84,11 +84,11 @@ def catalogue_for_any_machines(cost_model_all: CostModel, subsets: Sequence[Sequ
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
     relative = [
-        _relative_costs(cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger)
+        _sample_regrets(cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger)
         for seed, (larger, *slowdowns) in enumerate(itertools.product(_LARGER_FILES, *_SLOWDOWNS))
     ]
     regrets = np.concatenate(relative, axis=1)
-    indices = always_included(cost_model_all)
+    indices = list_always_included(cost_model_all)
     for number, subset in enumerate(filter(None, subsets), 1):
         within = [place for place, index in enumerate(subset) if index in indices]
         room = number * MAX_DECISIONS // (len(subsets) + 1) - len(indices) + len(within)
@@ -110,7 +110,7 @@ def build_catalogue_costs(
     return build_cost_model(profile, scenario, decisions, split)
 
 
-def always_included(cost_model: CostModel) -> list[int]:
+def list_always_included(cost_model: CostModel) -> list[int]:
     """Rising indices of the decisions that every catalogue contains, without codec and early exit.
 
     These are the full reference model on each tier, and each of its early exits on the device.
@@ -140,19 +140,19 @@ def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     """
     usual_s = cost_model.deadline_s
     raw = RawState.empty(num)
-    raw.deadline_s = _log_uniform(rng, usual_s / 2, usual_s * 2, num)
-    raw.uplink_rate_bytes_per_s = _log_uniform(rng, 2e4, 5e7, num)
-    raw.wan_rate_bytes_per_s = _log_uniform(rng, 1e5, 1e8, num)
-    raw.uplink_delay_s = _log_uniform(rng, 1e-3, 0.06, num)
-    raw.wan_delay_s = _log_uniform(rng, 1e-3, 0.06, num)
-    raw.device_backlog_s = _backlog(rng, 2 * usual_s, num)
-    raw.edge_backlog_s = _backlog(rng, 2 * usual_s, num)
-    raw.cloud_backlog_s = _backlog(rng, 2 * usual_s, num)
+    raw.deadline_s = _draw_log_uniform(rng, usual_s / 2, usual_s * 2, num)
+    raw.uplink_rate_bytes_per_s = _draw_log_uniform(rng, 2e4, 5e7, num)
+    raw.wan_rate_bytes_per_s = _draw_log_uniform(rng, 1e5, 1e8, num)
+    raw.uplink_delay_s = _draw_log_uniform(rng, 1e-3, 0.06, num)
+    raw.wan_delay_s = _draw_log_uniform(rng, 1e-3, 0.06, num)
+    raw.device_backlog_s = _draw_backlog(rng, 2 * usual_s, num)
+    raw.edge_backlog_s = _draw_backlog(rng, 2 * usual_s, num)
+    raw.cloud_backlog_s = _draw_backlog(rng, 2 * usual_s, num)
     raw.edge_age_s, raw.cloud_age_s = rng.uniform(0, 0.5, (2, num))
-    raw.uplink_outstanding_bytes = _backlog(rng, 2 * usual_s, num) * raw.uplink_rate_bytes_per_s
-    raw.wan_outstanding_bytes = _backlog(rng, 2 * usual_s, num) * raw.wan_rate_bytes_per_s
+    raw.uplink_outstanding_bytes = _draw_backlog(rng, 2 * usual_s, num) * raw.uplink_rate_bytes_per_s
+    raw.wan_outstanding_bytes = _draw_backlog(rng, 2 * usual_s, num) * raw.wan_rate_bytes_per_s
     raw.edge_reachable, raw.cloud_reachable = rng.random((2, num)) > 1 / 30
-    raw.file_bytes = _log_uniform(rng, 0.25, 4.0, num) * cost_model.files.mean_bytes if cost_model.files is not None else None
+    raw.file_bytes = _draw_log_uniform(rng, 0.25, 4.0, num) * cost_model.files.mean_bytes if cost_model.files is not None else None
     return raw
 
 
@@ -170,17 +170,17 @@ class SampledPrices(NamedTuple):
 
 def sample_prices(cost_model: CostModel, num: int, rng: np.random.Generator) -> SampledPrices:
     """Draw N objectives."""
-    first = _log_uniform(rng, 0.25, 4.0, (_NUM_DRAWN_FIRST, num))
-    per_s = _log_uniform(rng, 0.3, 30.0, (3, num)) * (rng.random((3, num)) < 0.5)
-    factors = np.concatenate([first, _log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))])
+    first = _draw_log_uniform(rng, 0.25, 4.0, (_NUM_DRAWN_FIRST, num))
+    per_s = _draw_log_uniform(rng, 0.3, 30.0, (3, num)) * (rng.random((3, num)) < 0.5)
+    factors = np.concatenate([first, _draw_log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))])
     return SampledPrices(dict(zip(TERMS, factors, strict=True)), cost_model.objective.latency_per_s * first[0] * per_s)
 
 
-def _log_uniform(rng: np.random.Generator, low: float, high: float, shape: int | tuple[int, int]) -> FloatArray:
+def _draw_log_uniform(rng: np.random.Generator, low: float, high: float, shape: int | tuple[int, int]) -> FloatArray:
     return np.exp(rng.uniform(np.log(low), np.log(high), shape))
 
 
-def _backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray:
+def _draw_backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray:
     return longest_s * rng.random(num) ** 2 * (rng.random(num) < 0.5)
 
 
@@ -198,7 +198,7 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
     predictor = Predictor(cost_model, np.float32)
     if cost_model.has_prices:
         highest = np.array([[MISS_RANGE], [BYTE_PRICE * PRICE_RANGE], [JOULE_PRICE * PRICE_RANGE]])
-        raw.prices = highest / _log_uniform(rng, 1.0, PRICE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
+        raw.prices = highest / _draw_log_uniform(rng, 1.0, PRICE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
     shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
     firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]
@@ -209,16 +209,16 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
         timeline = predictor.run_exit_paths(block)
         on_device, on_uplink, on_edge = per_s[:, part]
         cost = device_s * on_device + timeline.sending * on_uplink + edge_s * on_edge
-        for name, term in price_terms(cost_model.objective, predictor.quantities(timeline)).items():
+        for name, term in price_terms(cost_model.objective, predictor.compute_quantities(timeline)).items():
             cost += factors[name][part] * term
         if cost_model.has_prices:
             cost += predictor.price_goals(timeline)
         if cost_model.num_exit_paths > cost_model.num_decisions:
             cost = np.add.reduceat(cost * shares, firsts, axis=0)
-        yield np.where(predictor.allowed(block).T, cost, np.float32(_UNREACHABLE_COST))
+        yield np.where(predictor.find_allowed(block).T, cost, np.float32(_UNREACHABLE_COST))
 
 
-def _relative_costs(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> FloatArray:
+def _sample_regrets(cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0) -> FloatArray:
     """float32 [D, n]: relative regret of each decision, cost / best cost - 1, in at most `samples` states."""
     num = min(samples, max(1, _MAX_PAIRS // cost_model.num_decisions))
     relative = np.empty((cost_model.num_decisions, num), np.float32)
@@ -239,7 +239,7 @@ def _cover(relative: FloatArray, always: Sequence[int], limit: int) -> list[int]
     best = relative[chosen].min(axis=0)
     bounds = [(-np.inf, index) for index in range(len(relative)) if index not in chosen]
     while bounds and len(chosen) < limit:
-        index, gain = _best_gain(relative, best, bounds)
+        index, gain = _pop_best_gain(relative, best, bounds)
         if gain < LEAST_GAIN * relative.shape[1]:
             break
         chosen.append(index)
@@ -247,7 +247,7 @@ def _cover(relative: FloatArray, always: Sequence[int], limit: int) -> list[int]
     return sorted(chosen)
 
 
-def _best_gain(relative: FloatArray, best: FloatArray, bounds: list[tuple[float, int]]) -> tuple[int, float]:
+def _pop_best_gain(relative: FloatArray, best: FloatArray, bounds: list[tuple[float, int]]) -> tuple[int, float]:
     """Pop the decision with the largest gain.  `bounds` is a heap of (-last computed gain, index), and gains never grow.
 
     Gains are rounded to four digits, and the smallest index wins among equals.  So other machines choose the same decisions.

@@ -35,21 +35,21 @@ class RequestComparer:
         self.cost_model = cost_model
         self._predictors: dict[Decision, Predictor] = {}
 
-    def times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
+    def compare_times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
         """The latency and the computing time of each tier that the request used; empty if the request tells nothing about them.
 
         A request that missed its deadline has no times of tiers.  If it should have needed less than half of the deadline, its tiers
         share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
         On a tier with several cores, any time between the multi-threaded and the single-threaded time counts as expected.
         """
-        seen = self._seen_on_direct_route(observation, ended.decision)
+        seen = self._map_direct_route(observation, ended.decision)
         if seen is None:
-            return self._times(observation, ended)
+            return self._compare_times(observation, ended)
         device_s, _, cloud_s = ended.busy_s
-        times = self._times(observation, replace(ended, decision=seen, busy_s=(device_s, cloud_s, 0.0)))
+        times = self._compare_times(observation, replace(ended, decision=seen, busy_s=(device_s, cloud_s, 0.0)))
         return {"cloud" if part == "edge" else part: each for part, each in times.items()}
 
-    def _seen_on_direct_route(self, observation: Observation, decision: Decision | None) -> Decision | None:
+    def _map_direct_route(self, observation: Observation, decision: Decision | None) -> Decision | None:
         """For a request that went straight to the cloud, the decision as the policy saw it: with the cloud as its edge.  Else None."""
         ends = self.cost_model.exit_ends
         if decision is None or observation.nodes[2].reachable or not 0 <= decision.exit < len(ends):
@@ -59,12 +59,12 @@ class RequestComparer:
             return replace(decision, cuts=(p, ends[decision.exit]))
         return None
 
-    def _times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
-        predictor = self._predictor(ended.decision)
+    def _compare_times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
+        predictor = self._get_predictor(ended.decision)
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
             return {}
         model = predictor.cost_model
-        path = _exit_path(predictor.cost_model, ended)
+        path = _find_exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
         if model.files is not None and observation.file_bytes:
             more_bytes = observation.file_bytes - model.files.mean_bytes
@@ -90,7 +90,7 @@ class RequestComparer:
         tiers = zip(TIERS, map(Times, expected, measured), strict=True)
         return {"latency": whole, **{tier: times for tier, times in tiers if times.expected_s > 0}}
 
-    def cost(self, ended: Ended, *, by_label: bool = False) -> float:
+    def compute_cost(self, ended: Ended, *, by_label: bool = False) -> float:
         """The price of a request.  An answer counts as wrong with the profile's error rate.
 
         `by_label`: the request's label says whether it is wrong, if it has one.
@@ -104,9 +104,9 @@ class RequestComparer:
             link_bytes=ended.link_bytes,
         )
         quantities = _Quantities(outcome)
-        if (predictor := self._predictor(ended.decision)) is not None:
+        if (predictor := self._get_predictor(ended.decision)) is not None:
             model = predictor.cost_model
-            path = _exit_path(predictor.cost_model, ended)
+            path = _find_exit_path(predictor.cost_model, ended)
             if by_label and ended.correct is not None:
                 error = float(not ended.correct)
             else:
@@ -116,9 +116,9 @@ class RequestComparer:
             quantities.memory_bytes = int(model.memory_bytes[path])
         return float(price(self.cost_model.objective, quantities))
 
-    def _predictor(self, decision: Decision | None) -> Predictor | None:
+    def _get_predictor(self, decision: Decision | None) -> Predictor | None:
         """A predictor of this decision alone, so that the size of the cost model does not matter; None for an unknown decision."""
-        if decision is None or (decision := decision.candidate()) not in self.cost_model:
+        if decision is None or (decision := decision.to_candidate()) not in self.cost_model:
             return None
         if decision not in self._predictors:
             if len(self._predictors) >= MAX_PREDICTORS:
@@ -127,7 +127,7 @@ class RequestComparer:
         return self._predictors[decision]
 
 
-def _exit_path(single: CostModel, ended: Ended) -> int:
+def _find_exit_path(single: CostModel, ended: Ended) -> int:
     """Index of the request's exit path in the cost model of its decision; the last one if no exit answered."""
     if ended.exit in single.exit_path_exit:
         return single.exit_path_exit.index(ended.exit)

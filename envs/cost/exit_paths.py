@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.profiling.profile import Profile, read_bits, tier_stages
+from drlctl.runtime.profiling.profile import Profile, list_tier_stages, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -46,19 +46,19 @@ FACTS = ExitPath._fields[2:]
 """Fields from which costs are computed."""
 
 
-def exit_paths_of(profile: Profile, decision: Decision, split: str) -> list[ExitPath]:
+def list_exit_paths(profile: Profile, decision: Decision, split: str) -> list[ExitPath]:
     """The exit paths of a decision, by rising exit.  Their shares sum to 1, and some may be 0."""
     if not decision.early_exit:
-        return [_exit_path(profile, decision, decision.exit, split, 1.0, None)]
-    taken = np.minimum(profile.exits_taken(decision.variant, split), decision.exit)
+        return [_build_exit_path(profile, decision, decision.exit, split, 1.0, None)]
+    taken = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
     exit_paths = []
     for exit in range(decision.exit + 1):
         leaves = taken == exit
-        exit_paths.append(_exit_path(profile, decision, exit, split, float(leaves.mean()), leaves if leaves.any() else None))
+        exit_paths.append(_build_exit_path(profile, decision, exit, split, float(leaves.mean()), leaves if leaves.any() else None))
     return exit_paths
 
 
-def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
+def find_right_answers(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
     """bool [examples]: whether the answer is right for each example of the split if the request leaves at `exit`."""
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
@@ -70,28 +70,28 @@ def right_answers(profile: Profile, decision: Decision, exit: int, split: str) -
     return right
 
 
-def decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
+def list_decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
     """Indices of the tiers that decode a picture file on an exit path of `end` stages.  The tiers before the last send it as it came.
 
     The first tier that computes decodes the file; in a task, each tier that computes does.  With a picture codec, only the device does.
     """
     if is_for_pictures(decision.codec):
         return [0]
-    computing = [tier for tier, (_, start, stop) in enumerate(tier_stages(decision.cuts, end)) if start < stop]
+    computing = [tier for tier, (_, start, stop) in enumerate(list_tier_stages(decision.cuts, end)) if start < stop]
     return computing if is_task else computing[:1]
 
 
-def late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
+def compute_late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
     """The error rate of a task's first model among the examples that a decision takes to `exit`."""
-    right = right_answers(profile, decision, 0, split)
+    right = find_right_answers(profile, decision, 0, split)
     if decision.early_exit:
-        leaves = np.minimum(profile.exits_taken(decision.variant, split), decision.exit) == exit
+        leaves = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit) == exit
     else:
         leaves = None
     return 1.0 - float(right[leaves].mean() if leaves is not None and leaves.any() else right.mean())
 
 
-def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
+def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
     """`leaves`: bool [examples], those that leave at `exit`; None for all."""
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
@@ -99,9 +99,9 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
     bounds = (0, p, q, end)
     seconds = [variant.compute_s(tier, bounds[i], bounds[i + 1]) for i, tier in enumerate(TIERS)]
     for head in range(exit + 1) if decision.early_exit else [exit]:
-        tier = _tier_of_head(bounds, profile.exit_ends[head])
+        tier = _find_head_tier(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
-    for tier, codec_s in enumerate(_codec_s(profile, decision, p, q, end, split)):
+    for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, p, q, end, split)):
         seconds[tier] *= profile.find_parts_factor(TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit)
         seconds[tier] += codec_s
     used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]  # encoding alone counts too
@@ -111,20 +111,20 @@ def _exit_path(profile: Profile, decision: Decision, exit: int, split: str, shar
         seconds[0],
         seconds[1],
         seconds[2],
-        _bytes(profile, decision, p, split) if p < end else 0.0,
-        _bytes(profile, decision, q, split) if q < end else 0.0,
-        _error(profile, decision, exit, split, leaves),
+        _estimate_bytes(profile, decision, p, split) if p < end else 0.0,
+        _estimate_bytes(profile, decision, q, split) if q < end else 0.0,
+        _compute_error(profile, decision, exit, split, leaves),
         variant.leakage[p] if p < end else 0.0,
         float(sum(profile.memory_bytes.get(tier, 0) for tier, uses in zip(TIERS, used, strict=True) if uses)),
     )
 
 
-def _tier_of_head(bounds: tuple[int, int, int, int], end: int) -> int:
+def _find_head_tier(bounds: tuple[int, int, int, int], end: int) -> int:
     """Index of the tier that runs stage `end - 1` and the head after it."""
     return next(index for index in range(len(TIERS)) if bounds[index] < end <= bounds[index + 1])
 
 
-def _codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, split: str) -> list[float]:
+def _estimate_codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, split: str) -> list[float]:
     """Seconds of encoding and decoding on each tier.  Picture files have the mean size of the split's files."""
     seconds = [0.0, 0.0, 0.0]
     codec = profile.variants[decision.variant].codecs.get(decision.codec)
@@ -135,23 +135,23 @@ def _codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, spl
         if q < end:
             seconds[2] = codec.decode_s["cloud"][q]
     if profile.files is not None:
-        for tier in decoding_tiers(decision, end, is_task=bool(profile.models)):
+        for tier in list_decoding_tiers(decision, end, is_task=bool(profile.models)):
             fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
-            seconds[tier] += fixed_s + per_byte_s * profile.files.mean_bytes(split)
+            seconds[tier] += fixed_s + per_byte_s * profile.files.compute_mean_bytes(split)
     return seconds
 
 
-def _bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:
+def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:
     """Mean size of the message with the tensors of a cut, or with the picture file."""
     variant = profile.variants[decision.variant]
     codec = decision.codec
     if profile.is_input(cut) and profile.files is not None and not is_for_pictures(codec):
-        return HEADER_BYTES + profile.files.mean_bytes(split)
+        return HEADER_BYTES + profile.files.compute_mean_bytes(split)
     return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])
 
 
-def _error(profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None) -> float:
+def _compute_error(profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None) -> float:
     if not decision.early_exit and decision.codec == "identity":
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
-    right = right_answers(profile, decision, exit, split)
+    right = find_right_answers(profile, decision, exit, split)
     return 1.0 - float(right[leaves].mean() if leaves is not None else right.mean())

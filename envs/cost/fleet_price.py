@@ -20,7 +20,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, machine_factors
+from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, compute_machine_factors
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import NUM_OTHERS, NUM_REQUESTS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
@@ -38,7 +38,7 @@ FIRST_REQUESTS = 10.0
 _NO_MARGIN_S = 1e-9
 
 
-def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
+def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
     """[N] the crowd level, from 0 for a lone device to 1 for an endless crowd.  Assumes that all devices have this one's request rate."""
     if raw.contention is None:
         return np.zeros(len(raw))
@@ -48,7 +48,7 @@ def crowd_of(raw: RawState, deadline_s: float) -> FloatArray:
     return crowd
 
 
-def margin_of(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
+def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the safety margin as a share of the deadline; 0 without other devices.  `factors` holds the fields of FleetFactors."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = ((factors[3] + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
@@ -66,7 +66,7 @@ class FleetPrice:
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """[5, 1] the cost model's fleet factors, or the default ones."""
 
-    def of_others(self, raw: RawState, factors: FloatArray) -> FloatArray:
+    def estimate_lost_s(self, raw: RawState, factors: FloatArray) -> FloatArray:
         """[D, N] the seconds of extra waiting that each decision causes to other devices."""
         if raw.contention is None:
             jobs = np.zeros((3, len(raw)))
@@ -74,12 +74,12 @@ class FleetPrice:
             jobs = np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
-        if (machines := machine_factors(self._cost_model, raw)) is not None:
+        if (machines := compute_machine_factors(self._cost_model, raw)) is not None:
             jobs[0] *= machines[2]
         lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
         return lost_s
 
-    def of_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
+    def estimate_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
         """[D, N] the probability of a miss that is not predicted.  `margin` [N] is a share of the deadline.
 
         It is a half at the deadline, and falls by a factor of e with each margin before it.

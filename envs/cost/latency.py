@@ -1,7 +1,7 @@
 """The linear terms of a request's latency, as a matrix product of coefficients and states.
 
-`linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs` has the rows of N states.  Their product gives
-every term for every exit path in every state.  `envs/cost/predictor.py` computes latencies from these terms.
+`build_linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs` has the rows of N states.
+Their product gives every term for every exit path in every state.  `envs/cost/predictor.py` computes latencies from these terms.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ INPUTS = {
     "one": "1",
     "edge_time": "the time factor of the route's edge",
     "device_time": "that of the device",
-    "squared_edge": "arrival_rate_per_s * the edge's load factor^2; see `machine_factors`",
+    "squared_edge": "arrival_rate_per_s * the edge's load factor^2; see `compute_machine_factors`",
     "squared_device": "the same for the device",
     "cloud_busy": "1 if the cloud has a backlog, else 0",
     "edge_busy": "the same for the edge, times its time factor",
@@ -53,7 +53,7 @@ LINEAR = (
     "device_late", "uplink_late", "edge_late", "wan_late", "cloud_late", "latency_s",
     "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed",
 )  # fmt: skip
-"""Names of the terms that `linear_terms` has coefficients for, in its order."""
+"""Names of the terms that `build_linear_terms` has coefficients for, in its order."""
 
 MIN_RATE_BYTES_PER_S = 1.0
 """Lower limit of estimated link rates, as in runtime/transport/link_rates.py."""
@@ -63,7 +63,7 @@ MAX_SECONDS, MAX_BYTES, MAX_RATE, MAX_COUNT = 1e4, 1e12, 1e12, 1e4
 _Columns = Mapping[str, FloatArray]
 
 
-def _limits() -> tuple[FloatArray, FloatArray]:
+def _build_limits() -> tuple[FloatArray, FloatArray]:
     low = np.zeros((len(RAW_FIELDS), 1))
     high = np.full((len(RAW_FIELDS), 1), MAX_COUNT)
     for name, row in ROW.items():
@@ -89,38 +89,38 @@ class Inputs:
         self.rows: FloatArray = np.ones((len(INPUTS), num), dtype)
         """[INPUTS, N]"""
         self.columns = self.rows[: len(COLUMNS)]
-        low, high = _limits()
+        low, high = _build_limits()
         self._low = np.repeat(low, num, axis=1).astype(dtype)
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
-        self._times = self._span("edge_time", "device_time")
-        self._squared = self._span("squared_edge", "squared_device")
+        self._times = self._slice_rows("edge_time", "device_time")
+        self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_machines = False
         """Whether the states describe machines that differ from the cost model's."""
-        self._raw = self._span(RAW_FIELDS[0], RAW_FIELDS[-1])
-        self._backlogs = self._span("cloud_backlog_s", "edge_backlog_s")
-        self._busy = self._span("cloud_busy", "device_busy")
-        self._three_backlogs = self._span("cloud_left", "device_backlog_s")
-        self._left = self._span("cloud_left", "edge_left")
-        self._rates = self._span("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s")
-        self._paces = self._span("uplink_pace", "wan_pace")
+        self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
+        self._backlogs = self._slice_rows("cloud_backlog_s", "edge_backlog_s")
+        self._busy = self._slice_rows("cloud_busy", "device_busy")
+        self._three_backlogs = self._slice_rows("cloud_left", "device_backlog_s")
+        self._left = self._slice_rows("cloud_left", "edge_left")
+        self._rates = self._slice_rows("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s")
+        self._paces = self._slice_rows("uplink_pace", "wan_pace")
         self._wan_then_uplink_pace = self._paces[::-1]
         self._uplink_pace = self._paces[0]
-        self._outstanding = self._span("wan_outstanding_bytes", "uplink_outstanding_bytes")
-        self._queues = self._span("wan_queue", "uplink_queue")
+        self._outstanding = self._slice_rows("wan_outstanding_bytes", "uplink_outstanding_bytes")
+        self._queues = self._slice_rows("wan_queue", "uplink_queue")
         self._arrivals = self.rows[INPUT["arrival_rate_per_s"]]
-        self._log_rates = self._span("uplink_log_rate", "wan_log_rate")
-        self._edge_then_device = self._span("edge_left", "device_backlog_s")
-        self._arrivals_edge_then_device = self._span("arrivals_edge", "arrivals_device")
-        self._queue_then_pace = self._span("uplink_queue", "uplink_pace")
-        self._arrivals_queue_then_pace = self._span("arrivals_uplink", "arrivals_pace")
+        self._log_rates = self._slice_rows("uplink_log_rate", "wan_log_rate")
+        self._edge_then_device = self._slice_rows("edge_left", "device_backlog_s")
+        self._arrivals_edge_then_device = self._slice_rows("arrivals_edge", "arrivals_device")
+        self._queue_then_pace = self._slice_rows("uplink_queue", "uplink_pace")
+        self._arrivals_queue_then_pace = self._slice_rows("arrivals_uplink", "arrivals_pace")
         self._uplink_queue = self["uplink_queue"]
         self._overdue = self["uplink_overdue_s"]
-        self._means = self._span("mean_uplink_rate_bytes_per_s", "recent_gap_s")
-        self._log_means = self._span("mean_uplink_log_rate", "log_recent_gap")
+        self._means = self._slice_rows("mean_uplink_rate_bytes_per_s", "recent_gap_s")
+        self._log_means = self._slice_rows("mean_uplink_log_rate", "log_recent_gap")
 
     def fill(self, matrix: FloatArray, factors: FloatArray | None = None) -> None:
-        """Compute the rows from N raw states, `RawState.matrix` [fields, N]. `factors`: the result of `machine_factors`."""
+        """Compute the rows from N raw states, `RawState.matrix` [fields, N]. `factors`: the result of `compute_machine_factors`."""
         np.minimum(matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
         np.copyto(self._left, self._backlogs)
@@ -148,11 +148,11 @@ class Inputs:
         row: FloatArray = self.rows[INPUT[name]]
         return row
 
-    def _span(self, first: str, last: str) -> FloatArray:
+    def _slice_rows(self, first: str, last: str) -> FloatArray:
         return self.rows[INPUT[first] : INPUT[last] + 1]
 
 
-def machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray | None:
+def compute_machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray | None:
     """[4, N]: the time factors of edge and device, then their load factors; None for the machines of the cost model.
 
     A request adds its load factor times as much to a node's backlog as the cost model says.
@@ -165,7 +165,7 @@ def machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray | None:
     return np.concatenate([times, times * usual / np.where(cores > 0, cores, usual)])
 
 
-def linear_terms(cost_model: CostModel) -> FloatArray:
+def build_linear_terms(cost_model: CostModel) -> FloatArray:
     """Coefficients of COLUMNS, float64 [LINEAR, V, COLUMNS].
 
     x_late        backlog of queue x (device, uplink, edge, wan, cloud) minus the time at which the request would reach it without
@@ -179,10 +179,10 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
     On a tier with several cores, s is one core's share of the time.  A request that finds a backlog there has only one thread.
     """
     column = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
-    device_s, edge_s = _occupied(cost_model, column)
+    device_s, edge_s = _compute_occupied_s(cost_model, column)
     row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
     terms = {
-        **_times(cost_model, column, row, fixed=1.0),
+        **_build_time_terms(cost_model, column, row, fixed=1.0),
         "uplink_s": column["uplink_bytes"] * row["uplink_pace"],
         "wan_s": column["wan_bytes"] * row["wan_pace"],
         "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["squared_device"],
@@ -192,7 +192,7 @@ def linear_terms(cost_model: CostModel) -> FloatArray:
     return np.stack([terms[name] for name in LINEAR])
 
 
-def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
+def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
     """The change of the linear terms for each byte by which a picture file is larger than the mean, float64 [LINEAR, V, COLUMNS].
 
     `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
@@ -200,11 +200,11 @@ def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatA
     """
     mean = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
     change = {name: values[:, None] for name, values in facts.items()}
-    device_s, edge_s = _occupied(cost_model, mean)
-    more_device_s, more_edge_s = _occupied(cost_model, change)
+    device_s, edge_s = _compute_occupied_s(cost_model, mean)
+    more_device_s, more_edge_s = _compute_occupied_s(cost_model, change)
     row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
     terms = {
-        **_times(cost_model, change, row, fixed=0.0),
+        **_build_time_terms(cost_model, change, row, fixed=0.0),
         "uplink_s": change["uplink_bytes"] * row["uplink_pace"],
         "wan_s": change["wan_bytes"] * row["wan_pace"],
         "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["squared_device"]),
@@ -214,7 +214,7 @@ def file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatA
     return np.stack([terms[name] for name in LINEAR])
 
 
-def tensor_terms(cost_model: CostModel) -> FloatArray:
+def build_tensor_terms(cost_model: CostModel) -> FloatArray:
     """Corrections to the terms of a picture file if the input is tensors of the same size, float64 [3, LINEAR, V, COLUMNS].
 
     They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.  Tensors are not decoded, and they are so
@@ -223,32 +223,32 @@ def tensor_terms(cost_model: CostModel) -> FloatArray:
     change = cost_model.per_file_byte
     nothing = np.zeros(cost_model.num_exit_paths)
     undecoded = {name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist()) for name, part in cost_model.decoding_s.items()}
-    constant = linear_terms(msgspec.structs.replace(cost_model, **undecoded)) - linear_terms(cost_model)
+    constant = build_linear_terms(msgspec.structs.replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
     square = np.zeros_like(constant)
     square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_pace")] = change["uplink_bytes"] ** 2 / 2
-    return np.stack([constant, -file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
+    return np.stack([constant, -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
 
 
-def _occupied(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:
+def _compute_occupied_s(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:
     """Seconds that a request adds to the backlogs of device and edge, each [V, 1]."""
     return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores("edge").load_factor
 
 
-def _time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
+def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
     """The ratio of a tier's compute time to the cost model's.  It accounts for another machine, and for one thread under backlog."""
     return row["one" if tier == "cloud" else f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
 
 
-def _times(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
+def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
     """The late terms and the latency, each [V, COLUMNS], in the order of a request's path.
 
     `fixed`: factor of all times that do not depend on `column`.
     """
-    uses = {name: fixed * flags for name, flags in uses_of(model).items()}
-    used = {name: flags > 0 for name, flags in uses_of(model).items()}
+    uses = {name: fixed * flags for name, flags in find_uses(model).items()}
+    used = {name: flags > 0 for name, flags in find_uses(model).items()}
     one = row["one"]
     overheads = model.overheads
-    computing = {tier: column[f"{tier}_s"] * _time_factor(model, tier, row) for tier in TIERS}
+    computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}
     at_uplink = computing["device"]
     at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + computing["edge"]
@@ -273,7 +273,7 @@ def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArra
     )
 
 
-def uses_of(cost_model: CostModel) -> dict[str, FloatArray]:
+def find_uses(cost_model: CostModel) -> dict[str, FloatArray]:
     """Resource -> float64 [V, 1]: 1 if the exit path uses it.  An exit path that uses the wan also uses the cloud's processor."""
     (p, q), end = cost_model.exit_path_cuts, cost_model.exit_path_ends
     used = {

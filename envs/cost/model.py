@@ -22,13 +22,13 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import FACTS, decoding_tiers, exit_paths_of, late_error
-from drlctl.envs.cost.ranges import LinkRange, link_range, shortest_gap_s
-from drlctl.envs.cost.training_job import JobTraits, training_job
+from drlctl.envs.cost.exit_paths import FACTS, compute_late_error, list_decoding_tiers, list_exit_paths
+from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
+from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.artifacts.manifest import similarity_of
+from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
@@ -210,25 +210,25 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     def find(self, decision: Decision) -> int:
         """Index of a decision, whatever its tau and route.  Raises InvalidDecision for a decision that the cost model does not have."""
         try:
-            return self._index[decision.candidate()]
+            return self._index[decision.to_candidate()]
         except KeyError:
             raise InvalidDecision(
                 f"decision {decision.label()} of {decision.model!r} is not among the cost model's {self.num_decisions} decisions;"
-                f" the nearest one is {self._nearest(decision)}"
+                f" the nearest one is {self._describe_nearest(decision)}"
             ) from None
 
     def __contains__(self, decision: Decision) -> bool:
         return decision in self._index
 
-    def _nearest(self, decision: Decision) -> str:
+    def _describe_nearest(self, decision: Decision) -> str:
         """The allowed decision with the same variant, exit and codec if possible, and the nearest cuts."""
 
-        def distance(other: Decision) -> tuple[int, ...]:
+        def measure_distance(other: Decision) -> tuple[int, ...]:
             cuts = sum(abs(mine - theirs) for mine, theirs in zip(decision.cuts, other.cuts, strict=True))
             others = (other.codec != decision.codec, other.early_exit != decision.early_exit)
             return (other.variant != decision.variant, abs(other.exit - decision.exit), *others, cuts)
 
-        nearest = min(self.decisions, key=distance)
+        nearest = min(self.decisions, key=measure_distance)
         return f"{nearest.label()}: variant={nearest.variant!r}, cuts={nearest.cuts}, exit={nearest.exit}, codec={nearest.codec!r}"
 
     @property
@@ -265,17 +265,17 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         is_cascade = np.array([decision.early_exit for decision in self.decisions])[np.array(self.exit_path_decision)]
         return np.array(is_cascade & (self.exit_path_cuts[0] > 0) & (self.exit_path_ends > 1) & bool(self.models))
 
-    def _decoding(self) -> Iterator[tuple[int, int]]:
+    def _list_decodings(self) -> Iterator[tuple[int, int]]:
         """(exit path, index of a tier that decodes its picture file), by rising tiers."""
         for exit_path, (owner, end) in enumerate(zip(self.exit_path_decision, self.exit_path_ends.tolist(), strict=True)):
-            yield from ((exit_path, tier) for tier in decoding_tiers(self.decisions[owner], end, is_task=bool(self.models)))
+            yield from ((exit_path, tier) for tier in list_decoding_tiers(self.decisions[owner], end, is_task=bool(self.models)))
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
         """Fact -> float64 [V]: its change for each byte by which a picture file is larger than the mean."""
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
-            for exit_path, tier in self._decoding():
+            for exit_path, tier in self._list_decodings():
                 change[("device_s", "edge_s", "cloud_s")[tier]][exit_path] = self.files.decode_s_per_byte[tier]
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
@@ -286,7 +286,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding a picture file of mean size."""
         parts = {f"{tier}_s": np.zeros(self.num_exit_paths) for tier in TIERS}
         if self.files is not None:
-            for exit_path, tier in self._decoding():
+            for exit_path, tier in self._list_decodings():
                 fixed_s = self.files.decode_s[tier] if self.files.decode_s is not None else 0.0
                 parts[f"{TIERS[tier]}_s"][exit_path] = fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
         return parts
@@ -320,19 +320,19 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return {decision: index for index, decision in enumerate(self.decisions)}
 
 
-def allowed_decisions(profile: Profile, scenario: Scenario, allowance: Allowance | None = None) -> tuple[Decision, ...]:
+def list_allowed_decisions(profile: Profile, scenario: Scenario, allowance: Allowance | None = None) -> tuple[Decision, ...]:
     """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
     allowance = allowance or scenario.allowance
     allowance.check(profile)
-    valid = tuple(each for each in valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
+    valid = tuple(each for each in list_valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
     if limit >= 1:
         return valid
     measured = {name: info.reconstruction_ssim for name, info in profile.variants.items()}
-    return tuple(each for each in valid if similarity_of(measured[each.variant], each, profile.end(each)) <= limit)
+    return tuple(each for each in valid if look_up_similarity(measured[each.variant], each, profile.end(each)) <= limit)
 
 
-def valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) -> tuple[Decision, ...]:
+def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) -> tuple[Decision, ...]:
     """All combinations of variant, exit and cuts 0 <= p <= q <= end, such as 67 per variant for exits after 3, 5 and 7 stages.
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
@@ -349,11 +349,11 @@ def valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) ->
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
         if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
-        for codec in (_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
+        for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
 
 
-def _codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int) -> tuple[str, ...]:
+def _list_codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int) -> tuple[str, ...]:
     """The codecs that change what is sent at these cuts, after identity."""
     if not profile.is_input(last_cut) or profile.files is None:
         for_tensors = techniques.codecs
@@ -366,7 +366,7 @@ def _codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: i
 def build_cost_model(
     profile: Profile, scenario: Scenario, decisions: Sequence[Decision] | None = None, split: str = "validation"
 ) -> CostModel:
-    """The cost model of `decisions` (default: `allowed_decisions`), from the profile's measurements.
+    """The cost model of `decisions` (default: `list_allowed_decisions`), from the profile's measurements.
 
     Raises InvalidProfile if the profile is of another model or lacks a measurement that the scenario needs, and InvalidDecision for a
     decision that the profiled model cannot execute.
@@ -374,20 +374,20 @@ def build_cost_model(
     if profile.model != scenario.model:
         raise InvalidProfile(f"the profile is for model {profile.model!r}, but the scenario uses {scenario.model!r}; profile that model")
     _check_profile(profile, split)
-    chosen = allowed_decisions(profile, scenario) if decisions is None else tuple(decisions)
+    chosen = list_allowed_decisions(profile, scenario) if decisions is None else tuple(decisions)
     for decision in chosen:
         _check_decision(profile, decision)
-    exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in exit_paths_of(profile, decision, split)]
+    exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in list_exit_paths(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
     if scenario.allowance.watched_share and not scenario.workload.allow_lossy:
         per_exit_path["expected_error"] = (1 - profile.variants[profile.full_variant].accuracy[split][-1],) * len(exit_paths)
     topology = scenario.topology
-    job = training_job(scenario, profile)
+    job = build_training_job(scenario, profile)
     return CostModel(
         model=profile.model,
         model_version=profile.model_version,
-        tier_cores=_tier_cores(profile, scenario),
+        tier_cores=_find_tier_cores(profile, scenario),
         speeds=profile.speeds,
         reference_s=tuple(_find_reference_times(profile).items()),
         exit_ends=profile.exit_ends,
@@ -403,17 +403,17 @@ def build_cost_model(
         radio_power=topology.radio_power,
         deadline_s=scenario.workload.deadline_s,
         job=job.traits if job is not None else None,
-        files=_files(profile, split),
-        similarity=_similarity(profile, chosen),
+        files=_build_file_inputs(profile, split),
+        similarity=_list_similarities(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
         fleet_factors=scenario.fleet_factors,
-        link_ranges=(link_range(scenario, profile.uplink, "uplink"), link_range(scenario, profile.wan, "wan")),
-        shortest_gap_s=shortest_gap_s(scenario),
+        link_ranges=(compute_link_range(scenario, profile.uplink, "uplink"), compute_link_range(scenario, profile.wan, "wan")),
+        shortest_gap_s=compute_shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
-        joules=_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
+        joules=_list_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
         models=profile.models,
         has_prices=scenario.goals.has_prices,
-        late_error=tuple(late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
+        late_error=tuple(compute_late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
     )
 
 
@@ -433,14 +433,14 @@ def _find_reference_times(profile: Profile) -> dict[str, tuple[float, ...]]:
     return reference_s
 
 
-def _tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores, Cores] | None:
-    device, edge, cloud = (profile.cores(scenario.topology, tier) for tier in TIERS)
+def _find_tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores, Cores] | None:
+    device, edge, cloud = (profile.find_cores(scenario.topology, tier) for tier in TIERS)
     if device == edge == cloud == Cores():
         return None
     return (device, edge, cloud)
 
 
-def _joules(profile: Profile, decisions: Sequence[Decision], owners: Sequence[int], exits: Sequence[int]) -> tuple[float, ...]:
+def _list_joules(profile: Profile, decisions: Sequence[Decision], owners: Sequence[int], exits: Sequence[int]) -> tuple[float, ...]:
     """[V] energy from the profile's table; empty if it has none."""
     if not any(info.has_energy for info in profile.variants.values()):
         return ()
@@ -448,19 +448,20 @@ def _joules(profile: Profile, decisions: Sequence[Decision], owners: Sequence[in
     return tuple(profile.variants[decision.variant].joules(decision.cuts, profile.exit_ends[exit]) for decision, exit in chosen)
 
 
-def _similarity(profile: Profile, decisions: Sequence[Decision]) -> tuple[float, ...]:
+def _list_similarities(profile: Profile, decisions: Sequence[Decision]) -> tuple[float, ...]:
     if not any(info.reconstruction_ssim for info in profile.variants.values()):
         return ()
     return tuple(
-        similarity_of(profile.variants[decision.variant].reconstruction_ssim, decision, profile.end(decision)) for decision in decisions
+        look_up_similarity(profile.variants[decision.variant].reconstruction_ssim, decision, profile.end(decision))
+        for decision in decisions
     )
 
 
-def _files(profile: Profile, split: str) -> FileInputs | None:
+def _build_file_inputs(profile: Profile, split: str) -> FileInputs | None:
     if profile.files is None:
         return None
     fixed_s, per_byte_s = zip(*(profile.files.decode_s[tier] for tier in TIERS), strict=True)
-    return FileInputs(mean_bytes=profile.files.mean_bytes(split), decode_s_per_byte=per_byte_s, decode_s=fixed_s)
+    return FileInputs(mean_bytes=profile.files.compute_mean_bytes(split), decode_s_per_byte=per_byte_s, decode_s=fixed_s)
 
 
 def _check_decision(profile: Profile, decision: Decision) -> None:

@@ -41,24 +41,24 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
-from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, crowd_of, margin_of
+from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
 from drlctl.envs.cost.latency import (
     COLUMNS,
     LINEAR,
     Inputs,
+    build_file_terms,
+    build_linear_terms,
+    build_tensor_terms,
+    compute_machine_factors,
     compute_returns_s,
-    file_terms,
-    linear_terms,
-    machine_factors,
-    tensor_terms,
-    uses_of,
+    find_uses,
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.energy.model import request_energy_joules
-from drlctl.runtime.energy.radio import waking
+from drlctl.runtime.energy.model import estimate_request_joules
+from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.messages.telemetry import NO_PRICES
 
@@ -174,16 +174,16 @@ class Predictor:
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64, spare_rows: int = 0) -> None:
         """`dtype`: the precision of the arithmetic.  `spare_rows`: number of extra rows at the end of a Timeline, for the caller's use."""
         self.cost_model = cost_model
-        self.uses = uses_of(cost_model)
+        self.uses = find_uses(cost_model)
         self._dtype = np.dtype(dtype)
         self._spare_rows = spare_rows
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
         self._mixed = BySize(lambda num: Timeline(cost_model.num_decisions, num, dtype, spare_rows, self._exit_paths[num].inputs))
-        self._linear = linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
+        self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         self._files = _FileEffects(cost_model, dtype) if cost_model.files is not None else None
-        expected = expected_quantities(cost_model)
+        expected = build_expected_quantities(cost_model)
         self._quantities = np.stack(expected, axis=1).astype(dtype)
         """[V, QUANTITIES, CHARGES]"""
         self._charge_prices: FloatArray | None = None
@@ -198,14 +198,14 @@ class Predictor:
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
-        self._without_uplink, self._without_wan = _without_links(cost_model)
+        self._without_uplink, self._without_wan = _find_unused_links(cost_model)
         alone_s = cost_model.mean("device_s")[self._without_uplink[:, 0]] * cost_model.cores("device").load_factor
         self._overloaded_gap_s = float(alone_s.min()) / OVERLOAD if cost_model.relieves_overload and len(alone_s) else 0.0
         """The usual device is overloaded if requests come at shorter intervals."""
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
-        self._computing_joules = cost_model.compute_power.above_idle_joules(1.0) * device_s[:, :, None]
+        self._computing_joules = cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
         """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
         self._late_change: FloatArray | None = None
         """[V, 1]: change of the error if a cascade is late."""
@@ -243,13 +243,13 @@ class Predictor:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
         had_machines = timeline.inputs.has_machines
-        timeline.inputs.fill(raw.matrix, machine_factors(self.cost_model, raw))
+        timeline.inputs.fill(raw.matrix, compute_machine_factors(self.cost_model, raw))
         timeline.contended = raw if raw.contention is not None else None
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
-        timeline.more_bytes = self._files.more_bytes(raw) if self._files is not None else None
+        timeline.more_bytes = self._files.count_more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
-            timeline.of_tensors = _powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
+            timeline.of_tensors = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
             if timeline.of_tensors is not None:
                 timeline.linear += (self._files.of_tensors @ (timeline.inputs.columns * timeline.of_tensors[:, None])).sum(axis=0)
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
@@ -266,7 +266,7 @@ class Predictor:
         if self._radio is not None:
             until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
-            joules = waking(self._radio, idle_s)[1] + waking(self._radio, until_answer_s)[1]
+            joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.waking)
         elif had_machines:
             timeline.waking[:] = 0.0
@@ -282,7 +282,7 @@ class Predictor:
             if self._files is not None and timeline.more_bytes is not None:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
         else:
-            timeline.cost[:] = price(self.cost_model.objective, self.quantities(timeline))
+            timeline.cost[:] = price(self.cost_model.objective, self.compute_quantities(timeline))
         timeline.goal_prices = NO_PRICES
         if raw.prices is not None:
             timeline.goal_prices = (self.price_of_miss * raw.prices).astype(self._dtype)
@@ -292,20 +292,20 @@ class Predictor:
     def price_goals(self, timeline: Timeline) -> FloatArray:
         """[V, N] the part of the cost that the prices of goals add."""
         per_miss, per_byte, per_joule = timeline.goal_prices
-        expected = self.quantities(timeline)
+        expected = self.compute_quantities(timeline)
         traffic_bytes = expected.uplink_bytes + self._sends * self.cost_model.result_bytes
         cost: FloatArray = per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
         return cost
 
-    def cost_with_queues(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
+    def compute_queue_cost(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
         `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
         """
-        return self.with_prices(timeline, factors)[1]
+        return self.add_prices(timeline, factors)[1]
 
-    def with_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
-        """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `cost_with_queues`."""
+    def add_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
+        """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `compute_queue_cost`."""
         raw = timeline.contended
         objective = self.cost_model.objective
         per_miss = objective.miss + objective.error + timeline.goal_prices[0]
@@ -313,18 +313,18 @@ class Predictor:
         prices = second * (self._queue_factors if factors is None else factors[:3])
         prices[2] *= np.minimum(EDGE_ALONE + EDGE_PER_LOAD * timeline.inputs["mean_neighbours_load"], 1.0)
         if raw is None or raw.contention is None:
-            return timeline.cost, timeline.cost + _of_later(timeline, prices)
+            return timeline.cost, timeline.cost + _price_imposed(timeline, prices)
         if factors is not None and len(factors) > 3:
             of_fleet = factors[3:]
         else:
             of_fleet = self._fleet.factors
-        crowd = crowd_of(raw, self.cost_model.deadline_s).astype(self._dtype)
-        cost = timeline.cost + second * self._fleet.of_others(raw, of_fleet)
-        margin = margin_of(raw.contention, crowd, of_fleet)
-        cost += per_miss * self._fleet.of_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
-        return cost, cost + _of_later(timeline, prices * (1 + self._crowd_factors * crowd))
+        crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
+        cost = timeline.cost + second * self._fleet.estimate_lost_s(raw, of_fleet)
+        margin = compute_margin(raw.contention, crowd, of_fleet)
+        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
+        return cost, cost + _price_imposed(timeline, prices * (1 + self._crowd_factors * crowd))
 
-    def quantities(self, timeline: Timeline) -> ExpectedQuantities:
+    def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
         quantities = ExpectedQuantities(*np.matmul(self._quantities, timeline.charges_by_decision).transpose(1, 0, 2))
         if self._files is None or timeline.more_bytes is None:
@@ -335,7 +335,7 @@ class Predictor:
             return quantities
         return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.of_tensors[:2])
 
-    def allowed(self, raw: RawState) -> BoolArray:
+    def find_allowed(self, raw: RawState) -> BoolArray:
         """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""
         edge = raw.edge_reachable > 0
         cloud = raw.cloud_reachable > 0
@@ -349,7 +349,7 @@ class Predictor:
 
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
         """
-        allowed = self.allowed(raw).T
+        allowed = self.find_allowed(raw).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
         per_miss = self._miss_prices + timeline.goal_prices[0]
         rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
@@ -362,17 +362,17 @@ class Predictor:
     def predict(self, raw: RawState) -> Prediction:
         """Predict every decision in N states, in new arrays [N, D]."""
         fields: dict[str, Any] = {}
-        for name, values in self._components(self.run_exit_paths(raw)).items():
+        for name, values in self._compute_components(self.run_exit_paths(raw)).items():
             means = values if self._mixture is None else self._mixture @ values
             fields[name] = np.array(means.T, self._dtype, order="C")
-        return Prediction(allowed=self.allowed(raw), **fields)
+        return Prediction(allowed=self.find_allowed(raw), **fields)
 
     def predict_one(self, observation: Observation) -> Prediction:
         """Predict every decision for one observation, arrays [D]."""
         prediction = self.predict(RawState.from_observation(observation))
         return Prediction(**{name: getattr(prediction, name)[0] for name in Prediction.__struct_fields__})
 
-    def _components(self, timeline: Timeline) -> dict[str, FloatArray]:
+    def _compute_components(self, timeline: Timeline) -> dict[str, FloatArray]:
         """The fields of Prediction for exit paths, [V, N].
 
         The parts are read from the matrix product.  Without waiting, a request reaches queue k at its backlog minus late(k), and is
@@ -387,7 +387,7 @@ class Predictor:
         return {
             "latency_s": timeline.latency_s,
             "miss": timeline.miss,
-            "energy_joules": self.quantities(timeline).energy_joules,
+            "energy_joules": self.compute_quantities(timeline).energy_joules,
             "cost": timeline.cost,
             "device_s": parts_s[0],
             "uplink_s": parts_s[1] + uplink_back_s,
@@ -408,14 +408,14 @@ class _FileEffects:
         self._mean_bytes = cost_model.files.mean_bytes
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
-        self.linear: FloatArray = file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
+        self.linear: FloatArray = build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
         device = cost_model.compute_power, cost_model.radio_power
         decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
-        self.decoding_joules = np.transpose([request_energy_joules(*device, part_s, nothing, nothing, nothing) for part_s in decoding_s])
+        self.decoding_joules = np.transpose([estimate_request_joules(*device, part_s, nothing, nothing, nothing) for part_s in decoding_s])
         """[V, 2] the device's energy for decoding: for a file of mean size, and for each further byte."""
         self._cost_model = cost_model
         self._dtype = dtype
-        joules: Any = request_energy_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
+        joules: Any = estimate_request_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
         self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
         """The change of each quantity per byte, [V].  The latency and the sending time are in the linear terms."""
@@ -424,10 +424,10 @@ class _FileEffects:
 
     @cached_property
     def of_tensors(self) -> FloatArray:
-        """`tensor_terms` as [3, LINEAR * V, COLUMNS]."""
-        return tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
+        """`build_tensor_terms` as [3, LINEAR * V, COLUMNS]."""
+        return build_tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
 
-    def more_bytes(self, raw: RawState) -> FloatArray | None:
+    def count_more_bytes(self, raw: RawState) -> FloatArray | None:
         """[N] the bytes by which each picture is larger than the mean file; None if the states have no picture sizes."""
         input_bytes = raw.input_bytes
         if input_bytes is None:
@@ -448,38 +448,38 @@ def _find_plain(cost_model: CostModel, decision: Decision) -> int:
     return cost_model.find(plain if p < end and (p or decision.codec != plain.codec) and plain in cost_model else decision)
 
 
-def _of_later(timeline: Timeline, prices: FloatArray) -> FloatArray:
+def _price_imposed(timeline: Timeline, prices: FloatArray) -> FloatArray:
     """[D, N] the price of the delays imposed on later requests.  `prices` [3, N] are per second at device, uplink and edge."""
     later: FloatArray = np.einsum("qn,qdn->dn", prices, timeline.imposed_s)
     return later
 
 
-def _powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
+def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
     """[3, N]: `more_bytes` to the powers 0, 1 and 2 where the input is tensors, and 0 where it is a file."""
     return np.sign(tensor_bytes) * more_bytes ** np.arange(3)[:, None]
 
 
-def _without_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
+def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
     """bool [D, 1] each: whether the decision never uses the uplink, and whether it never uses the wan."""
     (p, q), ends = np.array([decision.cuts for decision in cost_model.decisions]).T, np.array(cost_model.exit_ends)
     end = ends[[decision.exit for decision in cost_model.decisions]]
     return (p >= end)[:, None], (q >= end)[:, None]
 
 
-def expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
+def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong answer."""
     charged, sending, one, miss, error_change, waking_joules = np.eye(len(CHARGES))
 
-    def each(name: str) -> FloatArray:
+    def build_constant(name: str) -> FloatArray:
         return np.array(getattr(cost_model, name))[:, None] * one
 
-    uplink_bytes = each("uplink_bytes")
+    uplink_bytes = build_constant("uplink_bytes")
     answered = one - miss
-    received_bytes = cost_model.result_bytes * uses_of(cost_model)["uplink"] * answered
+    received_bytes = cost_model.result_bytes * find_uses(cost_model)["uplink"] * answered
     device = cost_model.compute_power, cost_model.radio_power
-    joules: Any = request_energy_joules(*device, each("device_s"), uplink_bytes, sending, received_bytes) + waking_joules
+    joules: Any = estimate_request_joules(*device, build_constant("device_s"), uplink_bytes, sending, received_bytes) + waking_joules
     if cost_model.joules:
-        joules = each("joules")
+        joules = build_constant("joules")
     every = np.ones((cost_model.num_exit_paths, 1))
     return ExpectedQuantities(
         latency_s=every * charged,
@@ -487,7 +487,7 @@ def expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
         error=np.array(cost_model.expected_error)[:, None] * answered + miss + error_change,
         energy_joules=joules,
         uplink_bytes=uplink_bytes,
-        leakage=each("leakage"),
-        memory_bytes=each("memory_bytes"),
+        leakage=build_constant("leakage"),
+        memory_bytes=build_constant("memory_bytes"),
         wan_bytes=np.array(cost_model.wan_bytes)[:, None] * answered,
     )

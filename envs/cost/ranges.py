@@ -7,7 +7,7 @@ import numpy as np
 
 from drlctl.envs.arrivals import find_burst_gap
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import LinkConfig
@@ -32,17 +32,17 @@ class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """0 if the delay does not vary."""
 
 
-def link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
+def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
     """The range of the `uplink` or the `wan` in a training for this scenario."""
     config: LinkConfig = getattr(scenario.topology, link)
-    lowest = highest = median_rate(config, measured, link)
+    lowest = highest = compute_median_rate(config, measured, link)
     delay_s = measured.delay_s
     if config.emulated:
         lowest, highest = np.quantile(_sample_rates(config, link), (0.02, 0.98)).tolist()
         delay_s = config.delay_s
     if not scenario.training.varied_share:
         return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
-    shortest_s, longest_s = delay_range_s(delay_s, scenario.workload.deadline_s)
+    shortest_s, longest_s = compute_delay_range_s(delay_s, scenario.workload.deadline_s)
     return LinkRange(
         lowest_bytes_per_s=lowest / RATE_FACTOR,
         highest_bytes_per_s=min(highest * RATE_FACTOR, LARGEST),
@@ -51,13 +51,13 @@ def link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRang
     )
 
 
-def delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
+def compute_delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
     """The shortest and the longest delay of a link in varied episodes.  With the longest, a round trip alone misses the deadline."""
     shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
     return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
 
 
-def median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:
+def compute_median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:
     """Median bytes per second away from the device.  For a real link it is the measured rate."""
     if not config.emulated:
         return max(measured.rate_bytes_per_s, 1.0)
@@ -68,10 +68,10 @@ def _sample_rates(config: LinkConfig, link: str) -> np.ndarray:
     return np.concatenate([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS])
 
 
-def shortest_gap_s(scenario: Scenario) -> float:
+def compute_shortest_gap_s(scenario: Scenario) -> float:
     """Mean time between two requests in the heaviest bursts of a training for this scenario."""
     load = scenario.workload
     heavier = HEAVIER if scenario.training.varied_share else 1
     if load.arrivals:
-        return find_burst_gap(load.arrivals) / (mean_rate_per_s(load) * heavier)
+        return find_burst_gap(load.arrivals) / (compute_mean_rate_per_s(load) * heavier)
     return 1 / (max(load.rate_per_s, load.burst_rate_per_s) * heavier)

@@ -31,7 +31,7 @@ class TierSpeed(NamedTuple):
         return Cores(number, min(self.speed.speedup, number))
 
 
-def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
+def read_reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
     """The nodes' speeds for this model version.  A node that has not measured it yet is given its mean speed for another version."""
     speeds = {}
     for node in nodes:
@@ -41,7 +41,7 @@ def reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, 
     return speeds
 
 
-def profile_at_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
+def fit_profile_to_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
     """Rescale a profile to these speeds; other tiers stay as they are.  The profile must record its speeds, as reference profiles do."""
     for tier, speed in speeds.items():
         profile = _change_speed(profile, tier, speed)
@@ -57,7 +57,7 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     speeds = dict(zip(TIERS, profile.speeds, strict=True))
     before = speeds[tier]
     now = speeds[tier] = reported.speed
-    slowed = profile.slowed({tier: now.decoding / before.decoding})
+    slowed = profile.scale_times({tier: now.decoding / before.decoding})
     variants = {}
     for name, info in profile.variants.items():
         factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(before, name, profile.exit_ends)
@@ -65,7 +65,7 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
         stage_s = {**info.stage_s, tier: times_s[: profile.num_stages]}
         head_s = {**info.head_s, tier: times_s[profile.num_stages :]}
         variants[name] = replace(slowed.variants[name], stage_s=stage_s, head_s=head_s)
-    whole_s = variants[profile.full_variant].whole_s(tier)
+    whole_s = variants[profile.full_variant].sum_whole_s(tier)
     cores = reported.cores
     if slowed.files is not None and cores.speedup > 1:
         fixed_s, per_byte_s = slowed.files.decode_s[tier]
@@ -75,14 +75,14 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     return replace(slowed, variants=variants, machines={**profile.machines, tier: machine}, speeds=tuple(speeds.values()))
 
 
-def at_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:
+def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:
     """The cost model with these speeds.  Other tiers stay as they are, and so does a cost model that names no speeds of its own."""
     for tier, speed in speeds.items():
-        cost_model = _at_speed(cost_model, tier, speed)
+        cost_model = _fit_to_speed(cost_model, tier, speed)
     return cost_model
 
 
-def _at_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
+def _fit_to_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
     """Rescale one tier to its reported speed.  A tier without stages only encodes a picture, so it follows the speed of decoding."""
     if model.speeds is None:
         return model
@@ -108,7 +108,7 @@ def _at_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
 def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
     """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads that it runs after them."""
     decisions = [model.decisions[owner] for owner in model.exit_path_decision]
-    slowdowns = np.array([speed.of(decision.variant) for decision in decisions])
+    slowdowns = np.array([speed.get_slowdown(decision.variant) for decision in decisions])
     num_stages = model.exit_ends[-1]
     ends = np.array([*range(1, num_stages + 1), *model.exit_ends])
     is_run = (starts[:, None] < ends) & (ends <= stops[:, None])  # [V, stages + exits]

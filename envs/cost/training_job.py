@@ -11,7 +11,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
-from drlctl.runtime.training.profile.job_profile import job_digest
+from drlctl.runtime.training.profile.job_profile import hash_job
 
 
 class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +41,7 @@ class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
         """Index of the first round's tau: the only valid tau action while no tau is due."""
         return self.taus.index(self.tau)
 
-    def rows_of(self, taus: np.ndarray) -> np.ndarray:
+    def find_rows(self, taus: np.ndarray) -> np.ndarray:
         """The tau actions that choose these values, each of which is one of `taus`."""
         return np.searchsorted(self.taus, taus)
 
@@ -74,7 +74,7 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
         return JobTraits(taus=self.taus, tau=self.tau, step_s=step_s, up_bytes=up_bytes, initial_loss=initial_loss)
 
 
-def training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
+def build_training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
     """The job that the scenario trains beside its requests, or None.
 
     Raises InvalidProfile if the profile has no measurements of this job.
@@ -85,7 +85,7 @@ def training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
     measured = profile.job
     if measured is None or measured.loss_model is None:
         raise InvalidProfile(f"scenario {scenario.name!r} has a training job, and the profile has no measurements of one; {again}")
-    if measured.digest != job_digest(scenario.fit):
+    if measured.digest != hash_job(scenario.fit):
         raise InvalidProfile(f"the profile was measured with another training job than that of scenario {scenario.name!r}; {again}")
     return TrainingJob(
         step_s=measured.step_s,

@@ -109,14 +109,14 @@ SCHEMA = "3"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
 
 
-def schema_of(cost_model: CostModel) -> str:
+def get_schema(cost_model: CostModel) -> str:
     """The name of the features that an `Encoder` of this cost model computes: their version, with `+job` beside a training job."""
     if cost_model.job is None:
         return SCHEMA
     return f"{SCHEMA}+job"
 
 
-def state_fields(cost_model: CostModel) -> tuple[Field, ...]:
+def list_state_fields(cost_model: CostModel) -> tuple[Field, ...]:
     """The fields of the state: STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
     if cost_model.job is None:
         return STATE_FIELDS
@@ -164,7 +164,7 @@ _ROUNDING = 1e-6
 """Relative margin for rounding in float32, so that features stay within BOUND."""
 
 
-def _state_matrix(cost_model: CostModel) -> Float32Array:
+def _build_state_matrix(cost_model: CostModel) -> Float32Array:
     """[INPUTS, S]: the coefficients of the input rows; 0 for the fields that are not linear in them."""
     row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
     usual_s = cost_model.deadline_s
@@ -188,7 +188,7 @@ def _state_matrix(cost_model: CostModel) -> Float32Array:
     return np.stack([columns.get(field.name, 0 * row["one"]) for field in STATE_FIELDS], axis=1).astype(np.float32)
 
 
-def _candidate_matrix(model: CostModel) -> Float32Array:
+def _build_candidate_matrix(model: CostModel) -> Float32Array:
     """[K, BASIS, F]: each candidate field but the loads is a scaled row of the basis; constants are multiples of the row `one`."""
     matrix = np.zeros((model.num_decisions, len(_BASIS), len(CANDIDATE_FIELDS)), np.float32)
     scale = {"miss": 1.0, "cost": 1.0, "prior_cost": 1.0, "slack": SLACK_ZOOM / model.deadline_s}
@@ -226,9 +226,9 @@ class Encoder:
         self._predictor = Predictor(cost_model, np.float32, _SPARE_ROWS)
         self._limits = BySize(lambda num: _Limits(cost_model, num))
         self._block = max(1, _BLOCK // cost_model.num_decisions)
-        self._state_matrix = _state_matrix(cost_model)
-        self._candidate_matrix = _candidate_matrix(cost_model)
-        joules = cost_model.compute_power.above_idle_joules(float(np.mean(cost_model.device_s)))
+        self._state_matrix = _build_state_matrix(cost_model)
+        self._candidate_matrix = _build_candidate_matrix(cost_model)
+        joules = cost_model.compute_power.compute_above_idle_joules(float(np.mean(cost_model.device_s)))
         self._amounts = np.array([[cost_model.deadline_s], [1.0], [np.mean(cost_model.uplink_bytes)], [joules]])
         self._usual_prices = self._encode_prices(np.zeros((3, 1)))
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
@@ -238,19 +238,19 @@ class Encoder:
         """The Gymnasium space of one observation's features."""
         from gymnasium import spaces  # imported here because nodes and the daemon use this module without gymnasium
 
-        def box(fields: tuple[Field, ...], *num_rows: int) -> spaces.Box:
+        def make_box(fields: tuple[Field, ...], *num_rows: int) -> spaces.Box:
             low = np.array([field.low for field in fields], np.float32)
             high = np.array([field.high for field in fields], np.float32)
             return spaces.Box(np.tile(low, (*num_rows, 1)), np.tile(high, (*num_rows, 1)), dtype=np.float32)
 
         model = self.cost_model
         parts: dict[str, spaces.Space[Any]] = {
-            "state": box(state_fields(model)),
-            "candidates": box(CANDIDATE_FIELDS, model.num_decisions),
+            "state": make_box(list_state_fields(model)),
+            "candidates": make_box(CANDIDATE_FIELDS, model.num_decisions),
             "mask": spaces.MultiBinary(model.num_decisions),
         }
         if model.job is not None:
-            parts["taus"] = box(TAU_FIELDS, len(model.job.taus))
+            parts["taus"] = make_box(TAU_FIELDS, len(model.job.taus))
             parts["tau_mask"] = spaces.MultiBinary(len(model.job.taus))
         return spaces.Dict(parts)
 
@@ -322,7 +322,7 @@ class Encoder:
         times = rows[_TIMES]
         cost, prior_cost, slack = costs_and_slack
         per_miss = self._predictor.price_of_miss + timeline.goal_prices[0]
-        own, with_queues = self._predictor.with_prices(timeline)
+        own, with_queues = self._predictor.add_prices(timeline)
         least = np.minimum.reduce(with_queues, axis=0)
         np.multiply(own, COST_ZOOM / per_miss, out=cost)
         np.multiply(with_queues - least, USUAL_COST / (least + LEAST_RISK * per_miss), out=prior_cost)

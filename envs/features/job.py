@@ -61,18 +61,18 @@ class JobEncoder:
     def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
         """(further state features [N, J], taus [N, T, G], tau mask [N, T]).  States without a job count as before its first round."""
         num = raw.matrix.shape[1]
-        job = raw.job if raw.job is not None else self._unseen(num)
+        job = raw.job if raw.job is not None else self._make_initial_job(num)
         mask = np.repeat(job[JOB_ROW["tau_due"]][:, None] > 0, len(self._traits.taus), axis=1)
         mask[:, self._traits.default_row] |= ~mask.any(axis=1)
-        return self._state(job), self._taus(job, raw), mask
+        return self._encode_state(job), self._encode_taus(job, raw), mask
 
-    def _unseen(self, num: int) -> Array:
+    def _make_initial_job(self, num: int) -> Array:
         job = np.zeros((len(JOB_ROW), num))
         job[JOB_ROW["tau"]] = self._traits.tau
         job[JOB_ROW["loss"]] = self._traits.initial_loss
         return job
 
-    def _state(self, job: Array) -> npt.NDArray[np.float32]:
+    def _encode_state(self, job: Array) -> npt.NDArray[np.float32]:
         row = {name: job[index] for name, index in JOB_ROW.items()}
         loss = np.maximum(row["loss"], MIN_LOSS)
         fields = [
@@ -90,7 +90,7 @@ class JobEncoder:
         state: npt.NDArray[np.float32] = np.clip(np.stack(fields, axis=1), -BOUND, BOUND).astype(np.float32)
         return state
 
-    def _taus(self, job: Array, raw: RawState) -> npt.NDArray[np.float32]:
+    def _encode_taus(self, job: Array, raw: RawState) -> npt.NDArray[np.float32]:
         num = raw.matrix.shape[1]
         num_taus = len(self._traits.taus)
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)

@@ -20,10 +20,10 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder, Features, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder, Features, list_state_fields
 from drlctl.envs.features.field import BOUND
 from drlctl.envs.observation_batch import RawState
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 
 
 class View(Protocol):
@@ -57,11 +57,11 @@ class FlatFeatures:
 
     def __init__(self, cost_model: CostModel, names: Sequence[str] = ()) -> None:
         """`names`: the features to use, by default all.  Raises InvalidInput for a name that does not exist."""
-        of_state = [field.name for field in state_fields(cost_model)]
+        of_state = [field.name for field in list_state_fields(cost_model)]
         of_candidate = [field.name for field in CANDIDATE_FIELDS]
         for name in names:
             if name not in (*of_state, *of_candidate):
-                raise InvalidInput(unknown_name("feature", name, (*of_state, *of_candidate)))
+                raise InvalidInput(describe_unknown_name("feature", name, (*of_state, *of_candidate)))
         self._state = [index for index, name in enumerate(of_state) if not names or name in names]
         self._candidate = [index for index, name in enumerate(of_candidate) if not names or name in names]
         size = len(self._state) + cost_model.num_decisions * len(self._candidate)

@@ -18,7 +18,7 @@ import msgspec
 
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests, draw_background
-from drlctl.runtime.messages import Decided, Decision, Observation, request_id_of
+from drlctl.runtime.messages import Decided, Decision, Observation, extract_request_id
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 
 EPISODE_BITS = 28
@@ -79,34 +79,34 @@ class LiveEpisode:
         """Whether every request has ended."""
         return not self._unsent and not self._running
 
-    def wire_id(self, index: int) -> int:
+    def make_wire_id(self, index: int) -> int:
         """The id of a request on the wire, which is unique among the last 2^28 episodes."""
         return (self.number << REQUEST_ID_BITS) | index
 
-    def index_of(self, wire_id: int) -> int | None:
+    def find_index(self, wire_id: int) -> int | None:
         """The index of a request from its id on the wire; None if it is of another episode."""
         if wire_id >> REQUEST_ID_BITS == self.number:
             return wire_id & ((1 << REQUEST_ID_BITS) - 1)
         return None
 
-    def arrives_at_s(self, index: int) -> float:
+    def get_arrival_s(self, index: int) -> float:
         """Arrival of a request on the caller's clock."""
         return self.zero_s + float(self.requests.arrival_s[index])
 
     # ------------------------------------------------------------ sending
 
-    def next_at_s(self) -> float:
+    def find_next_at_s(self) -> float:
         """Time of the next message on the caller's clock; minus infinity if the workload can resume, infinity if nothing is due."""
         if self._is_stopped:
             if self._can_resume():
                 return -math.inf
             return math.inf
-        return min(self._next_request_at_s(), self._next_background_at_s())
+        return min(self._get_next_request_s(), self._get_next_background_s())
 
     def take_request(self, at_s: float) -> DueRequest | None:
         """The next request that is due, if any."""
         self._stop_if_late(at_s)
-        if self._is_stopped or self._next_request_at_s() > at_s:
+        if self._is_stopped or self._get_next_request_s() > at_s:
             return None
         index = self._unsent.popleft()
         due = DueRequest(index, index in self._withdrawn, self._late_decisions.pop(index, None))
@@ -119,18 +119,18 @@ class LiveEpisode:
 
     def take_background(self, at_s: float) -> int | None:
         """The index of the next background request that is due, if any."""
-        if self._is_stopped or self._next_background_at_s() > at_s:
+        if self._is_stopped or self._get_next_background_s() > at_s:
             return None
         self._next_background += 1
         self.num_events += 1
         return self._next_background - 1
 
-    def _next_request_at_s(self) -> float:
+    def _get_next_request_s(self) -> float:
         if self._unsent:
-            return self.arrives_at_s(self._unsent[0])
+            return self.get_arrival_s(self._unsent[0])
         return math.inf
 
-    def _next_background_at_s(self) -> float:
+    def _get_next_background_s(self) -> float:
         has_next = self._next_background < len(self.background_s)
         if has_next:
             return self.zero_s + float(self.background_s[self._next_background])
@@ -138,16 +138,16 @@ class LiveEpisode:
 
     # ------------------------------------------------------------ receiving
 
-    def observed(self, observation: Observation, at_s: float) -> None:
+    def add_observation(self, observation: Observation, at_s: float) -> None:
         """Queue an observation with which the device asks for a decision.  It is ignored unless its request is undecided."""
-        index = self.index_of(request_id_of(observation.request_id))
+        index = self.find_index(extract_request_id(observation.request_id))
         if index is not None and index in self._undecided:
             self._questions.append(_Question(msgspec.structs.replace(observation, request_id=index), observation.request_id, at_s))
 
-    def ended(self, wire_id: int, at_s: float) -> int | None:
+    def end_request(self, wire_id: int, at_s: float) -> int | None:
         """Record the end of a request and return its index.  Returns None for a request that was withdrawn or is of another episode."""
         self._stop_if_late(at_s)
-        index = self.index_of(wire_id)
+        index = self.find_index(wire_id)
         if index is None or index not in self._running:
             return None
         self._running.remove(index)
@@ -209,7 +209,7 @@ class LiveEpisode:
         """Let a stopped workload go on if the agent is back and all requests have ended.  Returns whether it does."""
         if not self._can_resume():
             return False
-        delay_s = max(0.0, at_s - self._next_request_at_s())
+        delay_s = max(0.0, at_s - self._get_next_request_s())
         self.zero_s += delay_s
         self._waited_s += delay_s
         self.number = (self.number + 1) % (1 << EPISODE_BITS)

@@ -18,18 +18,18 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.envs.inputs import perturbed_picture
+from drlctl.envs.inputs import perturb_picture
 from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
-from drlctl.envs.live.training_job import LiveJob, job_access, live_job
+from drlctl.envs.live.training_job import LiveJob, build_job_access, make_live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
-from drlctl.envs.workload import BackgroundConfig, DrawnRequests, background_decision, background_work, draw_requests
+from drlctl.envs.workload import BackgroundConfig, DrawnRequests, draw_requests, make_background_decision, make_background_work
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.inference.quality import KINDS, kind_of
+from drlctl.runtime.inference.quality import KINDS, make_answer_kind
 from drlctl.runtime.messages import (
     Decided,
     Decision,
@@ -96,11 +96,11 @@ class LiveSystem:
         self._profile = profile
         self._nodes = nodes
         self._wants_objects = manifest.is_detector
-        kind = KINDS[BOXES] if manifest.is_detector else kind_of(manifest)
+        kind = KINDS[BOXES] if manifest.is_detector else make_answer_kind(manifest)
         self._judged = kind if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answer, if judging it needs the output tensors; None for classes and for examples without labels."""
         self._version = manifest.version
-        self._background = background_decision(scenario.background, manifest.model, manifest.exit_ends)
+        self._background = make_background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
         self._ended: deque[Outcome] = deque()
         self._orders: deque[Decided | _EpisodeOrder] = deque()
@@ -111,9 +111,9 @@ class LiveSystem:
         self._closing = False
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
-            self._device = self._context.dealer(device_address)
+            self._device = self._context.open_dealer(device_address)
             stack.callback(self._device.close)
-            self._edge = stack.enter_context(closing(self._context.dealer(edge_address))) if edge_address else None
+            self._edge = stack.enter_context(closing(self._context.open_dealer(edge_address))) if edge_address else None
             self._waker = Waker()
             stack.callback(self._waker.close)
             self._poller = Poller([self._device, self._waker, *([self._edge] if self._edge is not None else [])])
@@ -203,18 +203,18 @@ class LiveSystem:
                 self._raise_if_failed()
                 observation = episode.ask(time.perf_counter())
                 if observation is not None or episode.over:
-                    return self._step(observation, episode)
+                    return self._make_step(observation, episode)
                 if episode.num_events != seen:
                     last_s = time.perf_counter()
                     seen = episode.num_events
-                due_s = episode.next_at_s()
+                due_s = episode.find_next_at_s()
                 quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
                 if quiet_s > patience_s:
                     raise SystemFailure(f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s")
                 if not self._changed.wait(1.0) and self._nodes is not None:
                     self._nodes.check()
 
-    def _step(self, observation: Observation | None, episode: LiveEpisode) -> SystemStep:
+    def _make_step(self, observation: Observation | None, episode: LiveEpisode) -> SystemStep:
         outcomes = tuple(self._ended)
         self._ended.clear()
         drop = self.job.take_loss_drop() if self.job is not None else 0.0
@@ -259,7 +259,7 @@ class LiveSystem:
 
     def _run_once(self) -> None:
         with self._changed:
-            due_s = self._episode.next_at_s() if self._episode is not None else np.inf
+            due_s = self._episode.find_next_at_s() if self._episode is not None else np.inf
         rest_s = due_s - time.perf_counter()
         if rest_s > SPIN_S:
             self._poller.wait(min(rest_s - SPIN_S, 1.0))
@@ -296,13 +296,13 @@ class LiveSystem:
         if has_resumed and any(link.emulated for link in self.scenario.topology.links.values()):
             self._send(self._device, to_frames(ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))))
         for due in requests:
-            inputs = self._inputs(episode, due.number)
+            inputs = self._make_inputs(episode, due.number)
             submit = Submit(
-                request_id=episode.wire_id(due.number),
+                request_id=episode.make_wire_id(due.number),
                 model=self.scenario.model,
                 deadline_s=self.scenario.workload.deadline_s,
                 decision=due.decision,
-                waited_s=max(0.0, time.perf_counter() - episode.arrives_at_s(due.number)),
+                waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
                 fresh=self._is_guest or due.is_repeated,  # or else the answer to the withdrawn request would be reused
@@ -312,17 +312,17 @@ class LiveSystem:
             )
             self._send(self._device, to_frames(submit, inputs))
         for index in background:
-            work = background_work(self.scenario.background, self._background, episode.wire_id(index))
+            work = make_background_work(self.scenario.background, self._background, episode.make_wire_id(index))
             self._send(self._edge, to_frames(work, self._examples.inputs(index % len(self._examples.labels))))
 
-    def _inputs(self, episode: LiveEpisode, index: int) -> list[np.ndarray]:
+    def _make_inputs(self, episode: LiveEpisode, index: int) -> list[np.ndarray]:
         """The tensors of a request."""
         example = episode.requests.example[index]
         if not episode.requests.perturbed[index]:
-            return self._examples.sent(example)
+            return self._examples.get_sent_inputs(example)
         image, *others = self._examples.inputs(example)
-        perturbed = perturbed_picture(self.scenario.workload.inputs, episode.seed, index, image)
-        if self._examples.file_bytes() is not None:
+        perturbed = perturb_picture(self.scenario.workload.inputs, episode.seed, index, image)
+        if self._examples.count_file_bytes() is not None:
             perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
         return [perturbed, *others]
 
@@ -352,26 +352,26 @@ class LiveSystem:
     def _add_observation(self, observation: Observation) -> None:
         with self._changed:
             if self._episode is not None:
-                self._episode.observed(observation, time.perf_counter())
+                self._episode.add_observation(observation, time.perf_counter())
                 self._changed.notify_all()
 
     def _add_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray]) -> None:
         with self._changed:
             episode = self._episode
-            if episode is not None and (index := episode.ended(outcome.request_id, time.perf_counter())) is not None:
+            if episode is not None and (index := episode.end_request(outcome.request_id, time.perf_counter())) is not None:
                 self._ended.append(self._label(outcome, answer, episode, index))
                 self._changed.notify_all()
 
     def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
-        latency_s = time.perf_counter() - episode.arrives_at_s(index)
+        latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
         if self._profile is None:
             leakage = outcome.leakage
         else:
-            leakage = self._profile.leakage_of(outcome)
+            leakage = self._profile.find_leakage(outcome)
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged is not None:
             right = self._judged.is_right(answer, label) if answer else None
@@ -433,7 +433,7 @@ def launch_live(
         allowance=scenario.allowance,
         goals=scenario.episode_goals,
         num_devices=scenario.num_devices,
-        training=job_access(scenario),
+        training=build_job_access(scenario),
     )
     return connect_live(scenario, nodes, profile, split, waits=waits)
 
@@ -448,7 +448,7 @@ def connect_live(
         manifest = load_manifest(model_dir)
         examples = load_sample(model_dir, split)
         alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
-        for index, name in enumerate(scenario.topology.names("device")[1:], start=1):
+        for index, name in enumerate(scenario.topology.list_names("device")[1:], start=1):
             address = nodes.addresses[name]
             other_devices.append(LiveSystem(alone, address, "", manifest, examples, profile=profile, waits=waits, index=index))
         return LiveSystem(
@@ -459,7 +459,7 @@ def connect_live(
             examples,
             profile=profile,
             nodes=nodes,
-            job=live_job(scenario, nodes),
+            job=make_live_job(scenario, nodes),
             other_devices=other_devices,
             waits=waits,
             keys=keys,

@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 import numpy as np
 
-from drlctl.envs.job_config import beside
+from drlctl.envs.job_config import make_endless
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import FitJob, FitReport, NetworkSpec, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.training.access import TrainingAccess, access_for
+from drlctl.runtime.training.access import TrainingAccess, make_access
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.training.session import PREPARE_NODE_S, PREPARE_S, FitSession
 
@@ -106,10 +106,10 @@ class LiveJob:
                 initial_loss=self._initial_loss, final_loss=self._loss,
             )  # fmt: skip
 
-    def weights(self) -> tuple[np.ndarray, np.ndarray]:
-        """The server's latest weights float32 [P], and the frozen ones float32 [F].  Raises like `FitSession.weights`."""
+    def fetch_weights(self) -> tuple[np.ndarray, np.ndarray]:
+        """The server's latest weights float32 [P], and the frozen ones float32 [F].  Raises like `download_weights`."""
         with FitSession(self.config, self.places, self._is_gone, keys=self._keys) as session:
-            weights, frozen = session.weights()
+            weights, frozen = session.download_weights()
         return weights, frozen
 
     def decide(self, tau: int) -> None:
@@ -192,33 +192,33 @@ class LiveJob:
             self._loss = record.test_loss if record.test_loss is not None else self._loss
 
 
-def live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
-    """The scenario's training job on its running nodes, or None.  Raises like `job_of_model`."""
+def make_live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
+    """The scenario's training job on its running nodes, or None.  Raises like `build_model_job`."""
     if scenario.job is None:
         return None
     from drlctl.runtime.training.data.labelled import describe_left_out  # imports Pillow
 
-    job, start = _with_model(beside(scenario.fit))
+    job, start = _attach_model(make_endless(scenario.fit))
     for line in describe_left_out(job.data, job.model_facts):
         log.warning("the job leaves out %s", line)
     return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys)
 
 
-def job_access(scenario: Scenario) -> TrainingAccess:
-    """The permissions that the scenario's nodes need for its training job.  Raises like `job_of_model`.
+def build_job_access(scenario: Scenario) -> TrainingAccess:
+    """The permissions that the scenario's nodes need for its training job.  Raises like `build_model_job`.
 
     The job's data source is also listed under the model's name, because `drlctl fit` asks a site's devices for data by that name.
     """
     fit = scenario.fit
-    access = access_for([_with_model(fit)[0] if fit.model else msgspec.structs.replace(fit, network=NetworkSpec())])
+    access = make_access([_attach_model(fit)[0] if fit.model else msgspec.structs.replace(fit, network=NetworkSpec())])
     if fit.data.source in access.data:
         access.data[fit.model or scenario.model] = fit.data.source
     return access
 
 
-def _with_model(job: FitJob) -> tuple[FitJob, Sequence[np.ndarray]]:
+def _attach_model(job: FitJob) -> tuple[FitJob, Sequence[np.ndarray]]:
     """The job with the network of its model, and that model's weights."""
     with needs_extra("train", f"training {job.model_name}"):
-        from drlctl.runtime.training.model import job_of_model
+        from drlctl.runtime.training.model import build_model_job
 
-    return job_of_model(job)
+    return build_model_job(job)

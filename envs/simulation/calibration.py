@@ -15,8 +15,8 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import build_cost_model, valid_decisions
-from drlctl.envs.cost.speeds import TierSpeed, profile_at_speeds
+from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
+from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
@@ -26,7 +26,7 @@ from drlctl.runtime.host.steal import LONG_S, StealMeter, is_disturbed
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, limit_slowdown
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 NUM_REQUESTS = 72
@@ -41,7 +41,7 @@ NUM_ATTEMPTS = 3
 DISTURBED_FRACTION = 0.25
 """A measurement with a larger median relative error is repeated.  On an idle host it is a few percent."""
 BUSY_FRACTION = 0.05
-"""Median relative error above which `Residuals.busy_notice` warns."""
+"""Median relative error above which `Residuals.describe_inaccuracy` warns."""
 
 
 class Residuals(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +57,7 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
     host_steal: float | None = None
     """Steal time during the live requests, as a share of processor time; None if the system does not report it."""
 
-    def busy_notice(self) -> list[str]:
+    def describe_inaccuracy(self) -> list[str]:
         """A warning if the calibrated simulator is inaccurate, which is usual on a busy machine; else empty."""
         if self.median_abs_fraction <= BUSY_FRACTION:
             return []
@@ -67,7 +67,7 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
-def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
+def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """The scenario with a light load, and without caches, tenants, privacy limit, background load and training job.
 
     If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
@@ -75,7 +75,7 @@ def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> 
     pace = 1.0
     fewest = 0
     if profile is not None:
-        decisions = calibration_decisions(profile)
+        decisions = list_calibration_decisions(profile)
         info = profile.variants[decisions[0].variant]
         pace = max(1.0, (info.compute_s("device", 0, profile.end(decisions[0])) + info.head_s["device"][decisions[0].exit]) / USUAL_S)
         fewest = (FEWEST_SAMPLES + 2) * len(decisions)
@@ -87,32 +87,32 @@ def calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> 
         deadline_s=DEADLINE_S * pace,
         max_similarity=1.0,
     )
-    topology = scenario.topology.without_reuse().without_sharing()
+    topology = scenario.topology.strip_reuse().strip_sharing()
     return msgspec.structs.replace(scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None)
 
 
-def calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
+def list_calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
     """Device-only, edge-only and cloud-only with each variant, the slowest first.  Emulated tiers need only the fastest variant."""
-    variants = sorted(profile.variants, key=lambda name: -profile.variants[name].whole_s("device"))
+    variants = sorted(profile.variants, key=lambda name: -profile.variants[name].sum_whole_s("device"))
     if all(machine.emulated for machine in profile.machines.values()):
         variants = variants[-1:]
-    return tuple(decision for variant in variants for decision in profile.on_each_tier(variant))
+    return tuple(decision for variant in variants for decision in profile.list_tier_decisions(variant))
 
 
-def max_attempts(scenario: Scenario) -> int:
+def get_max_attempts(scenario: Scenario) -> int:
     """Largest number of measurements of a part of a profile.  It is 1 if the scenario has `evaluation.max_repeats = 0`."""
     return min(NUM_ATTEMPTS, 1 + scenario.evaluation.max_repeats)
 
 
 def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
-    """Fit speeds and overheads to NUM_REQUESTS requests on `live`, a system of `calibration_scenario(scenario, profile)`.
+    """Fit speeds and overheads to NUM_REQUESTS requests on `live`, a system of `make_calibration_scenario(scenario, profile)`.
 
-    The measurement is repeated, at most `max_attempts` times in all, if the overheads exceed the scenario's deadline, or if the steal time
+    The measurement is repeated, up to `get_max_attempts` in all, if the overheads exceed the scenario's deadline, or if the steal time
     or the residuals are too large and it took less than `LONG_S`.  The smallest overheads count, because a busy host only increases them.
     Raises SystemFailure if even these exceed the deadline.
     """
     attempts: list[tuple[Profile, Residuals]] = []
-    while len(attempts) < max_attempts(scenario):
+    while len(attempts) < get_max_attempts(scenario):
         began_s = time.perf_counter()
         attempts.append(_calibrate_once(profile, scenario, live))
         calibrated, fit = attempts[-1]
@@ -120,7 +120,7 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
         is_long = time.perf_counter() - began_s > LONG_S
         if (undisturbed or is_long) and calibrated.overheads.base_s < scenario.workload.deadline_s:
             return attempts[-1]
-    calibrated, fit = min(attempts, key=lambda attempt: _total_s(attempt[0].overheads))
+    calibrated, fit = min(attempts, key=lambda attempt: _sum_overheads_s(attempt[0].overheads))
     if calibrated.overheads.base_s >= scenario.workload.deadline_s:
         raise SystemFailure(
             f"this host is too busy to measure: in {len(attempts)} attempt(s) the overhead of a request was at least"
@@ -130,26 +130,26 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
     return calibrated, fit
 
 
-def _answered_in_both(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
+def _pair_answered(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
     """The live and the simulated outcome of each request that has an answer in both."""
     pairs = [(outcome, simulated[request_id]) for request_id, outcome in live.items() if request_id in simulated]
     return [(real, modelled) for real, modelled in pairs if real.status == modelled.status == "ok"]
 
 
-def _total_s(overheads: Overheads) -> float:
+def _sum_overheads_s(overheads: Overheads) -> float:
     return overheads.base_s + overheads.uplink_s + overheads.wan_s
 
 
 def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
     meter = StealMeter()
-    measured, observations = _measure(live, calibration_decisions(profile))
+    measured, observations = _measure(live, list_calibration_decisions(profile))
     steal = meter.fraction()
-    light_load = calibration_scenario(scenario, profile)
-    requests = [(seen, ended_of(seen.request_id, measured[seen.request_id])) for seen in observations]
+    light_load = make_calibration_scenario(scenario, profile)
+    requests = [(seen, summarise_outcome(seen.request_id, measured[seen.request_id])) for seen in observations]
     profile = fit_speeds_and_links(profile, light_load, requests)
     without_overheads = msgspec.structs.replace(profile, overheads=Overheads())
     calibrated = msgspec.structs.replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
-    return calibrated, msgspec.structs.replace(residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
+    return calibrated, msgspec.structs.replace(compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
 
 
 def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
@@ -160,11 +160,11 @@ def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequenc
     """
     if profile.speeds is None:
         return profile
-    comparer = RequestComparer(build_cost_model(profile, scenario, valid_decisions(profile, scenario.techniques)))
+    comparer = RequestComparer(build_cost_model(profile, scenario, list_valid_decisions(profile, scenario.techniques)))
     ratios = defaultdict(list)
     for observation, ended in requests:
         if ended.status == "ok" and ended.decision is not None:
-            for part, times in comparer.times(observation, ended).items():
+            for part, times in comparer.compare_times(observation, ended).items():
                 for variant in ("", ended.decision.variant):
                     ratios[part, variant].append(times.measured_s / times.expected_s)
     speeds = {}
@@ -174,12 +174,13 @@ def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequenc
             continue
         usual = _average_ratios(ratios[tier, ""], 1.0)
         slowdowns = {
-            name: speed.of(name) * _average_ratios(ratios[tier, name], usual) for name in (profile.full_variant, *profile.variants)
+            name: speed.get_slowdown(name) * _average_ratios(ratios[tier, name], usual)
+            for name in (profile.full_variant, *profile.variants)
         }
         limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[:MAX_MEASURED_VARIANTS]
         corrected = msgspec.structs.replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
-    return _fit_links(profile_at_speeds(profile, speeds), [observation for observation, _ in requests])
+    return _fit_links(fit_profile_to_speeds(profile, speeds), [observation for observation, _ in requests])
 
 
 def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile:
@@ -202,17 +203,17 @@ def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
     """Overheads, each at least 0, from the medians of live minus simulated latency for requests that cross 0, 1 and 2 links."""
     gaps: dict[int, list[float]] = {0: [], 1: [], 2: []}
-    for real, modelled in _answered_in_both(live, simulated):
-        gaps[_hops(real)].append(real.latency_s - modelled.latency_s)
+    for real, modelled in _pair_answered(live, simulated):
+        gaps[_count_hops(real)].append(real.latency_s - modelled.latency_s)
     base_s, edge_s, cloud_s = (statistics.median(gaps[hops]) if gaps[hops] else 0.0 for hops in (0, 1, 2))
     uplink_s = max(0.0, edge_s - base_s) if gaps[1] else 0.0
     wan_s = max(0.0, cloud_s - max(edge_s, base_s)) if gaps[2] else 0.0
     return Overheads(base_s=max(0.0, base_s), uplink_s=uplink_s, wan_s=wan_s)
 
 
-def residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residuals:
+def compute_residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residuals:
     """Medians of the differences in latency over requests that were answered both live and in simulation."""
-    pairs = [(real.latency_s, modelled.latency_s) for real, modelled in _answered_in_both(live, simulated)]
+    pairs = [(real.latency_s, modelled.latency_s) for real, modelled in _pair_answered(live, simulated)]
     gaps_s = [abs(real - modelled) for real, modelled in pairs]
     fractions = [abs(real - modelled) / real for real, modelled in pairs]
     return Residuals(
@@ -224,7 +225,7 @@ def residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residu
     )
 
 
-def _hops(outcome: Outcome) -> int:
+def _count_hops(outcome: Outcome) -> int:
     """Number of links that the request crossed: 0, 1 or 2."""
     return sum(sent > 0 for sent in outcome.link_bytes)
 

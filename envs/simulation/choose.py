@@ -11,11 +11,11 @@ from __future__ import annotations
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import list_event_driven_features
 
 
-def simulator_class(scenario: Scenario) -> type[VectorSim | EventSim]:
+def choose_simulator(scenario: Scenario) -> type[VectorSim | EventSim]:
     """The compiled simulator, unless the scenario uses a feature that it does not model.  Both take the same arguments."""
-    if event_driven_features(scenario):
+    if list_event_driven_features(scenario):
         return EventSim
     return VectorSim

@@ -61,7 +61,7 @@ class JobRounds:
         if self._may_decide:
             np.copyto(self._tau, taus, where=which)
 
-    def work_s(self, envs: np.ndarray) -> np.ndarray:
+    def compute_work_s(self, envs: np.ndarray) -> np.ndarray:
         """[n] compute seconds of the present round on the device; 0 if the budget is spent."""
         steps = self.tau_now[envs] + self._more_steps
         work_s: np.ndarray = np.where(self._tau[envs] == OVER, 0.0, steps * self.job.step_s)

@@ -32,7 +32,7 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
         if not info.can_run(decision.cuts, self.end(decision)):
             return math.inf
         if tier in info.runs:
-            return info.compute_s(tier, *self.stage_range(decision, tier))
+            return info.compute_s(tier, *self.get_stage_range(decision, tier))
         return self.of_tier[tier].expected_s(decision, tier)
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
@@ -40,13 +40,13 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
         return True
 
 
-def tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None = None) -> dict[Tier, TierManifest]:
+def build_tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None = None) -> dict[Tier, TierManifest]:
     """The manifest of each tier.  `input_spec`: shape and dtype of the pictures, if the simulation has them."""
-    plain = {tier: _manifest(profile, split, tier, input_spec) for tier in TIERS}
+    plain = {tier: _build_manifest(profile, split, tier, input_spec) for tier in TIERS}
     return {tier: TierManifest(**asdict(manifest), of_tier=plain, profiled=profile.variants) for tier, manifest in plain.items()}
 
 
-def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:
+def _build_manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:
     return Manifest(
         model=profile.model,
         models=profile.models,
@@ -54,30 +54,30 @@ def _manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec |
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
-        variants={name: _variant(profile, info, split, tier, input_spec) for name, info in profile.variants.items()},
-        pictures=_pictures(profile, tier),
+        variants={name: _build_variant(profile, info, split, tier, input_spec) for name, info in profile.variants.items()},
+        pictures=_build_picture_input(profile, tier),
         dataset="",
         built_on=profile.measured_on,
     )
 
 
-def _pictures(profile: Profile, tier: Tier) -> PictureInput | None:
+def _build_picture_input(profile: Profile, tier: Tier) -> PictureInput | None:
     if profile.files is None:
         return None
     fixed_s, per_byte_s = profile.files.decode_s[tier]
     return PictureInput(decode_s=fixed_s, decode_s_per_byte=per_byte_s)
 
 
-def _variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
+def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
     num_exits = len(profile.exit_ends)
     taken = info.exit_taken.get(split, "")
     if taken:
         counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
     else:
         counts = np.zeros(num_exits)
-    inputs = input_spec or _bytes_spec(info.cut_bytes[0])
+    inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
     return VariantInfo(
-        cuts=tuple((inputs if profile.is_input(cut) else _bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
+        cuts=tuple((inputs if profile.is_input(cut) else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
         segments={},
         outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),) * num_exits,
         stage_reference_s=info.stage_s.get(tier) or (0.0,) * profile.num_stages,
@@ -90,6 +90,6 @@ def _variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, inp
     )
 
 
-def _bytes_spec(work_bytes: int) -> TensorSpec:
+def _make_bytes_spec(work_bytes: int) -> TensorSpec:
     """A tensor with which a Work message has `work_bytes`."""
     return TensorSpec(shape=(1, max(0, work_bytes - HEADER_BYTES)), dtype="uint8")

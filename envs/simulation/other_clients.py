@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from drlctl.runtime.topology import Topology, node_name
+from drlctl.runtime.topology import Topology, make_node_name
 from drlctl.runtime.transport.emulated_link import draw_rates
-from drlctl.runtime.transport.tcp_model import sent_at_s
+from drlctl.runtime.transport.tcp_model import compute_sent_at_s
 
 
 class OtherClients:
@@ -14,11 +14,11 @@ class OtherClients:
 
     def __init__(self, topology: Topology, num_clients: int, seed: int, zero_s: float) -> None:
         """`num_clients` includes the device with the requests."""
-        links = (topology.uplink_of(node_name("device", index), "edge") for index in range(1, num_clients))
+        links = (topology.get_uplink(make_node_name("device", index), "edge") for index in range(1, num_clients))
         drawn = (draw_rates(link.config.rate, seed, link.name, "up", zero_s) for link in links)
         self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
         self._delay_s = topology.uplink.delay_s
 
-    def last_arrival_s(self, num_bytes: float, at_s: float) -> float:
+    def compute_last_arrival_s(self, num_bytes: float, at_s: float) -> float:
         """When the edge has all their updates, if they send them at `at_s`; -inf without other clients."""
-        return max((sent_at_s(trace, rates, num_bytes, at_s) for trace, rates in self._uplinks), default=-math.inf) + self._delay_s
+        return max((compute_sent_at_s(trace, rates, num_bytes, at_s) for trace, rates in self._uplinks), default=-math.inf) + self._delay_s

@@ -14,14 +14,14 @@ BOOT_S = 1.0
 _PHASE_SALT = 13
 
 
-def time_zero_s(topology: Topology) -> float:
+def compute_time_zero_s(topology: Topology) -> float:
     """The simulated time at which an episode starts.  It leaves the nodes time for several pings."""
     period_s = topology.telemetry_period_s
     delays_s = sum(max(link.delay_s for key, link in topology.links.items() if key.endswith(kind)) for kind in ("uplink", "wan"))
     return BOOT_S + (math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3) * period_s
 
 
-def first_pings_s(topology: Topology, seed: int) -> list[float]:
+def draw_first_pings_s(topology: Topology, seed: int) -> list[float]:
     """When the first device, the edges and each further device send their first ping."""
     phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(1 + topology.num_devices)
     return [BOOT_S + phase * topology.telemetry_period_s for phase in phases.tolist()]

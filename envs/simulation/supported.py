@@ -21,9 +21,9 @@ from drlctl.runtime.topology import TierConfig
 from drlctl.runtime.transport.codecs import is_lossless
 
 
-def event_driven_features(scenario: Scenario) -> tuple[str, ...]:
+def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
-    features = [text for tier in TIERS for text in _of_tier(scenario, tier)]
+    features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
     if not has_numba():
         features.append("a missing package (numba, of the extra `train`)")
     return tuple(features)
@@ -37,19 +37,19 @@ def has_numba() -> bool:
 
 def is_compiled(scenario: Scenario) -> bool:
     """Whether the compiled simulator models this scenario as fully as the event-driven one does."""
-    return not event_driven_features(scenario) and not scenario.techniques.early_exit
+    return not list_event_driven_features(scenario) and not scenario.techniques.early_exit
 
 
-def training_steps(scenario: Scenario) -> int:
+def choose_training_steps(scenario: Scenario) -> int:
     """Number of decisions to train on: the scenario's `training.timesteps`, or as many as its simulator runs in a minute or two."""
-    if event_driven_features(scenario):
+    if list_event_driven_features(scenario):
         usual = 200_000
     else:
-        usual = max(250_000, scenario.episodes_like(1_000_000))
+        usual = max(250_000, scenario.scale_episodes(1_000_000))
     return scenario.training.timesteps or usual
 
 
-def not_modelled(scenario: Scenario) -> tuple[str, ...]:
+def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
     inputs = scenario.workload.inputs
@@ -60,28 +60,28 @@ def not_modelled(scenario: Scenario) -> tuple[str, ...]:
     return tuple(features)
 
 
-def not_trained_on(scenario: Scenario) -> tuple[str, ...]:
+def list_training_gaps(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that the simulator for training does not model."""
-    if event_driven_features(scenario) or not scenario.techniques.early_exit:
-        return not_modelled(scenario)
+    if list_event_driven_features(scenario) or not scenario.techniques.early_exit:
+        return list_unmodelled(scenario)
     early_exit = "techniques.early_exit (simulated devices have each request's exit in advance, so their backlogs are exact)"
-    return (*not_modelled(scenario), early_exit)
+    return (*list_unmodelled(scenario), early_exit)
 
 
-def training_notice(scenario: Scenario) -> list[str]:
+def describe_training_gaps(scenario: Scenario) -> list[str]:
     """Lines to print before training: reasons for the slower simulator, and features that it does not model."""
     return [
-        *(f"training uses the slower event-driven simulator because of {text}" for text in event_driven_features(scenario)),
-        *left_out_notice(not_trained_on(scenario)),
+        *(f"training uses the slower event-driven simulator because of {text}" for text in list_event_driven_features(scenario)),
+        *describe_unmodelled(list_training_gaps(scenario)),
     ]
 
 
-def left_out_notice(texts: Iterable[str]) -> list[str]:
+def describe_unmodelled(texts: Iterable[str]) -> list[str]:
     """One line to print for each feature that the simulator does not model."""
     return [f"not modelled by the simulator: {text}" for text in texts]
 
 
-def _of_tier(scenario: Scenario, tier: Tier) -> Iterator[str]:
+def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
     config = scenario.topology.tier(tier)
     if config.cache is not None:
         yield f"{tier}.cache (reused answers)"
@@ -91,21 +91,21 @@ def _of_tier(scenario: Scenario, tier: Tier) -> Iterator[str]:
         yield f"{tier}.tenancy (shares and quotas, or no admission control)"
     if config.batching.max_batch > 1:
         yield f"{tier}.batching (requests that run together)"
-    if config.max_waiting < _most_waiting(scenario, tier):
+    if config.max_waiting < _count_most_waiting(scenario, tier):
         yield f"{tier}.max_waiting (requests refused because {config.max_waiting} are waiting)"
 
 
 def _differs_from_fifo(tenancy: TenancyConfig) -> bool:
     """Whether requests may be served in another order than that of their arrival, or refused."""
-    return len(tenancy.tenants) > 1 or not tenancy.admission or _without_weight(tenancy.tenants[0]) != TenantConfig(name="any")
+    return len(tenancy.tenants) > 1 or not tenancy.admission or _strip_weight(tenancy.tenants[0]) != TenantConfig(name="any")
 
 
-def _without_weight(tenant: TenantConfig) -> TenantConfig:
+def _strip_weight(tenant: TenantConfig) -> TenantConfig:
     """The tenant without name and weight, which have no effect on a single tenant."""
     return msgspec.structs.replace(tenant, name="any", weight=1.0)
 
 
-def _most_waiting(scenario: Scenario, tier: Tier) -> int:
+def _count_most_waiting(scenario: Scenario, tier: Tier) -> int:
     """Largest number of requests that can wait at a tier.  Background load is unlimited, so then it is the default limit."""
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
     in_flight = scenario.topology.max_in_flight * (1 if tier == "device" else scenario.topology.num_devices)

@@ -15,9 +15,9 @@ import math
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, delay_range_s
+from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, compute_delay_range_s
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import BackgroundConfig, background_decision, mean_rate_per_s
+from drlctl.envs.workload import BackgroundConfig, compute_mean_rate_per_s, make_background_decision
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.topology import LinkConfig
@@ -33,7 +33,7 @@ MOST_BACKGROUND = 200
 _SALT = 15
 
 
-def link_in_force(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
+def emulate_link(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
     """The configuration of an emulated link as it is; for a real link, an emulated one with the measured rate and delay."""
     if config.emulated:
         return config
@@ -41,9 +41,9 @@ def link_in_force(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
     return LinkConfig(rate=rate, down_rate=rate, delay_s=measured.delay_s)
 
 
-def background_job_s(scenario: Scenario, profile: Profile) -> float:
+def compute_background_job_s(scenario: Scenario, profile: Profile) -> float:
     """Seconds that a background job occupies the edge.  Raises InvalidProfile if its variant was not profiled."""
-    job = background_decision(scenario.background, profile.model, profile.exit_ends)
+    job = make_background_decision(scenario.background, profile.model, profile.exit_ends)
     info = profile.variants.get(job.variant)
     if info is None:
         raise InvalidProfile(f"background.variant {job.variant!r} was not profiled; use one of {sorted(profile.variants)}")
@@ -52,50 +52,50 @@ def background_job_s(scenario: Scenario, profile: Profile) -> float:
     return info.compute_s("edge", 0, profile.end(job)) + info.head_s["edge"][job.exit]
 
 
-def with_edge_load(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
+def scale_background(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
     """Background requests with the scenario's bursts that take this share of the edge's time; unchanged if the edge cannot run them."""
     before = scenario.background
-    job_s = background_job_s(scenario, profile) * profile.cores(scenario.topology, "edge").load_factor
+    job_s = compute_background_job_s(scenario, profile) * profile.find_cores(scenario.topology, "edge").load_factor
     if not job_s:
         return before
-    if mean_rate_per_s(before) > 0:
+    if compute_mean_rate_per_s(before) > 0:
         shape = before
     else:
         shape = replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
-    factor = min(load / job_s, MOST_BACKGROUND * mean_rate_per_s(scenario.workload)) / mean_rate_per_s(shape)
+    factor = min(load / job_s, MOST_BACKGROUND * compute_mean_rate_per_s(scenario.workload)) / compute_mean_rate_per_s(shape)
     return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
 
 
-def episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
+def draw_episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
     """The scenario of a seed's episode, with all links emulated.  For the share `varied_share` of all seeds it is a variation."""
     measured = {"uplink": profile.uplink, "wan": profile.wan}
-    topology = scenario.topology.with_links(lambda kind, link: link_in_force(link, measured[kind]))
+    topology = scenario.topology.map_links(lambda kind, link: emulate_link(link, measured[kind]))
     if varied_share and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share:
         load = scenario.workload
-        topology = topology.with_links(lambda _, link: _varied_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link)
+        topology = topology.map_links(lambda _, link: _vary_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link)
         if rng.random() < CHANGED:
-            factor = _between(1 / LIGHTER, HEAVIER, rng)
+            factor = _draw_log_uniform(1 / LIGHTER, HEAVIER, rng)
             scenario = replace(
                 scenario, workload=replace(load, rate_per_s=factor * load.rate_per_s, burst_rate_per_s=factor * load.burst_rate_per_s)
             )
         if rng.random() < CHANGED:
-            scenario = replace(scenario, background=with_edge_load(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
+            scenario = replace(scenario, background=scale_background(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
     return replace(scenario, topology=topology)
 
 
-def _varied_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) -> LinkConfig:
-    delay_s = _between(*delay_range_s(link.delay_s, deadline_s), rng)
+def _vary_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) -> LinkConfig:
+    delay_s = _draw_log_uniform(*compute_delay_range_s(link.delay_s, deadline_s), rng)
     return replace(
         link,
-        rate=_varied_rate(link.rate, deadline_s, rng),
+        rate=_vary_rate(link.rate, deadline_s, rng),
         delay_s=delay_s,
         jitter_s=delay_s * rng.uniform(0, 0.5),
         loss=max(0.0, rng.uniform(-2 * MOST_LOSS, MOST_LOSS)),
     )
 
 
-def _varied_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
-    factor = _between(1 / RATE_FACTOR, RATE_FACTOR, rng)
+def _vary_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
+    factor = _draw_log_uniform(1 / RATE_FACTOR, RATE_FACTOR, rng)
     scaled: RateConfig
     if isinstance(rate, TraceRate):
         median = factor * float(np.median(draw_trace(rate, 0, "uplink", "up")))
@@ -111,12 +111,12 @@ def _varied_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) 
     return CellularRate(
         median_bytes_per_s=median,
         sigma=rng.uniform(0, 1.6),
-        memory_s=deadline_s * _between(2, 80, rng),
-        fade_every_s=deadline_s * _between(15, 200, rng),
-        fade_s=deadline_s * _between(1, 15, rng),
-        fade_factor=_between(1e-4, 1, rng),
+        memory_s=deadline_s * _draw_log_uniform(2, 80, rng),
+        fade_every_s=deadline_s * _draw_log_uniform(15, 200, rng),
+        fade_s=deadline_s * _draw_log_uniform(1, 15, rng),
+        fade_factor=_draw_log_uniform(1e-4, 1, rng),
     )
 
 
-def _between(low: float, high: float, rng: np.random.Generator) -> float:
+def _draw_log_uniform(low: float, high: float, rng: np.random.Generator) -> float:
     return math.exp(rng.uniform(math.log(low), math.log(high)))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.text import printable
+from drlctl.runtime.text import make_printable
 
 STYLE = """
 :root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24; --soft: #59636e; --line: #d9dee4;
@@ -70,22 +70,22 @@ def write_page(report: Report, path: Path, plots: Path) -> None:
 
 def as_html(report: Report, pictures: Mapping[str, bytes]) -> str:
     """The whole document.  `pictures` has the PNG of each plot by name; a plot without one is left out."""
-    sections = [_section(section, pictures) for section in report.sections_for("page")]
+    sections = [_render_section(section, pictures) for section in report.select_sections("page")]
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{_escaped(report.title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
-        f"{_tag('h1', report.title)}\n{''.join(sections)}</main>\n</body>\n</html>\n"
+        f"<title>{_escape_text(report.title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
+        f"{_render_tag('h1', report.title)}\n{''.join(sections)}</main>\n</body>\n</html>\n"
     )
 
 
-def _section(section: Section, pictures: Mapping[str, bytes]) -> str:
+def _render_section(section: Section, pictures: Mapping[str, bytes]) -> str:
     content = ""
     for is_narrow, blocks in groupby(section.blocks, _is_narrow):
-        html = "".join(_block(block, pictures) for block in blocks)
+        html = "".join(_render_block(block, pictures) for block in blocks)
         content += f'<div class="columns">{html}</div>' if is_narrow and html else html
-    heading = _tag("h2", section.title) if section.title else ""
+    heading = _render_tag("h2", section.title) if section.title else ""
     if content:
         return f"<section>{heading}{content}</section>\n"
     return ""
@@ -96,73 +96,75 @@ def _is_narrow(block: Block) -> bool:
     return isinstance(block, Plot) or (isinstance(block, Text) and block.style in ("good", "bad"))
 
 
-def _block(block: Block, pictures: Mapping[str, bytes]) -> str:
+def _render_block(block: Block, pictures: Mapping[str, bytes]) -> str:
     match block:
         case Text():
-            return _text(block) if block.lines else ""
+            return _render_text(block) if block.lines else ""
         case Facts(pairs=pairs):
-            return "<dl>" + "".join(_tag("dt", name) + _tag("dd", value) for name, value in pairs) + "</dl>"
+            return "<dl>" + "".join(_render_tag("dt", name) + _render_tag("dd", value) for name, value in pairs) + "</dl>"
         case Grid():
-            return _table(block)
+            return _render_table(block)
         case Plot(name=name):
             if pictures.get(name):
-                return _figure(block, pictures[name])
+                return _render_figure(block, pictures[name])
             return ""
         case Sheet():
             return ""
 
 
-def _text(text: Text) -> str:
+def _render_text(text: Text) -> str:
     if text.style == "code":
-        return "<pre>" + "\n".join(map(_escaped, text.lines)) + "</pre>"
+        return "<pre>" + "\n".join(map(_escape_text, text.lines)) + "</pre>"
     if text.style in ("plain", "soft", "headline"):
-        return "".join(_tag("p", line, text.style) for line in text.lines if line)
-    items = "<ul>" + "".join(_tag("li", line) for line in text.lines) + "</ul>"
+        return "".join(_render_tag("p", line, text.style) for line in text.lines if line)
+    items = "<ul>" + "".join(_render_tag("li", line) for line in text.lines) + "</ul>"
     if text.style == "list":
         return items
     kind = "note" if text.style == "note" else f"card {text.style}"
-    return f'<div class="{kind}">{_tag("h3", text.title)}{items}</div>'
+    return f'<div class="{kind}">{_render_tag("h3", text.title)}{items}</div>'
 
 
-def _figure(plot: Plot, png: bytes) -> str:
-    description = _escaped(f"{plot.title}. {plot.caption}")
+def _render_figure(plot: Plot, png: bytes) -> str:
+    description = _escape_text(f"{plot.title}. {plot.caption}")
     image = f'<img src="data:image/png;base64,{b64encode(png).decode()}" alt="{description}">'
-    return f"<figure>{_tag('h3', plot.title)}{image}{_tag('figcaption', plot.caption)}</figure>\n"
+    return f"<figure>{_render_tag('h3', plot.title)}{image}{_render_tag('figcaption', plot.caption)}</figure>\n"
 
 
-def _table(grid: Grid) -> str:
+def _render_table(grid: Grid) -> str:
     """A table that scrolls sideways on narrow screens."""
     kinds = [
         "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
         for index, title in enumerate(grid.header)
     ]
-    head = "".join(f'<th scope="col"{_class(kind)}>{_escaped(title)}</th>' for title, kind in zip(grid.header, kinds, strict=True))
+    head = "".join(
+        f'<th scope="col"{_format_class(kind)}>{_escape_text(title)}</th>' for title, kind in zip(grid.header, kinds, strict=True)
+    )
     body = ""
     for index, row in enumerate(grid.rows):
-        cells = "".join(_cell(Cell(cell) if isinstance(cell, str) else cell, kind) for cell, kind in zip(row, kinds, strict=True))
-        body += f"<tr{_class('learned' if index == grid.emphasised else '')}>{cells}</tr>\n"
+        cells = "".join(_render_cell(Cell(cell) if isinstance(cell, str) else cell, kind) for cell, kind in zip(row, kinds, strict=True))
+        body += f"<tr{_format_class('learned' if index == grid.emphasised else '')}>{cells}</tr>\n"
     return f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n</table></div>'
 
 
-def _cell(cell: Cell, kind: str) -> str:
+def _render_cell(cell: Cell, kind: str) -> str:
     if cell.colour:
-        swatch = f'<span class="swatch" style="background:{_escaped(cell.colour)}"></span>'
+        swatch = f'<span class="swatch" style="background:{_escape_text(cell.colour)}"></span>'
     else:
         swatch = ""
-    value = _tag("b", cell.text, "best") if cell.best else _escaped(cell.text)
-    below = _tag("small", cell.below) if cell.below else ""
-    return f"<td{_class(kind)}>{swatch}{value}{below}</td>"
+    value = _render_tag("b", cell.text, "best") if cell.best else _escape_text(cell.text)
+    below = _render_tag("small", cell.below) if cell.below else ""
+    return f"<td{_format_class(kind)}>{swatch}{value}{below}</td>"
 
 
-def _tag(name: str, text: str, kind: str = "") -> str:
-    return f"<{name}{_class(kind)}>{_escaped(text)}</{name}>"
+def _render_tag(name: str, text: str, kind: str = "") -> str:
+    return f"<{name}{_format_class(kind)}>{_escape_text(text)}</{name}>"
 
 
-def _escaped(text: str) -> str:
-    return escape(printable(text))
+def _escape_text(text: str) -> str:
+    return escape(make_printable(text))
 
 
-def _class(kind: str) -> str:
+def _format_class(kind: str) -> str:
     if kind:
         return f' class="{escape(kind, quote=True)}"'
     return ""

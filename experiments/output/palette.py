@@ -56,7 +56,7 @@ EXITS = ("#5a5800", "#a3a01f", "#dcd966", "#f5f3bd")
 """Exits of the network, the last one first."""
 
 
-def policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> str:
+def choose_policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> str:
     """The colour of a policy, which is the same in all figures of a run.  `policy` need not be one of the run's `policies`."""
     if policy == learned:
         return LEARNED
@@ -66,7 +66,7 @@ def policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> 
     return OTHER_POLICIES[others.index(policy) % len(OTHER_POLICIES)]
 
 
-def hatch_colour(shade: str) -> str:
+def choose_hatch_colour(shade: str) -> str:
     """A colour that is visible on `shade`, `#rrggbb`."""
     red, green, blue = bytes.fromhex(shade[1:])
     if 0.299 * red + 0.587 * green + 0.114 * blue < 128:

@@ -17,16 +17,16 @@ def write_reconstructions(stem: Path, originals: np.ndarray, rows: Sequence[tupl
 
     Files and errors as `write_figure`.
     """
-    write_figure(stem, lambda: _grid([("original", originals), *rows], len(originals)))
+    write_figure(stem, lambda: _draw_grid([("original", originals), *rows], len(originals)))
 
 
-def _grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
+def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
     side_inches = (COLUMN_INCHES - LABEL_INCHES) / num
     figure = Figure(figsize=(COLUMN_INCHES, side_inches * len(rows)))
     grid = figure.subplots(len(rows), num, squeeze=False)
     for line, (label, pictures) in zip(grid, rows, strict=True):
         for axes, picture in zip(line, pictures[:num], strict=True):
-            axes.imshow(_channels_last(picture), cmap="gray_r" if len(picture) == 1 else None, vmin=0, vmax=1)
+            axes.imshow(_to_channels_last(picture), cmap="gray_r" if len(picture) == 1 else None, vmin=0, vmax=1)
             axes.set(xticks=[], yticks=[])
             axes.grid(visible=False)
             axes.spines[:].set_visible(False)
@@ -34,6 +34,6 @@ def _grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
     return figure
 
 
-def _channels_last(picture: np.ndarray) -> np.ndarray:
+def _to_channels_last(picture: np.ndarray) -> np.ndarray:
     """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first channel, [H, W]."""
     return np.asarray(picture.transpose(1, 2, 0) if len(picture) == 3 else picture[0])

@@ -58,13 +58,13 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     """A grid with a name is also written as NAME.tex."""
 
-    def column(self, index: int) -> list[str]:
+    def get_column(self, index: int) -> list[str]:
         """The texts of a column."""
         return [str(row[index]) for row in self.rows]
 
     def is_numeric(self, index: int) -> bool:
         """Whether all cells of a column are numbers or empty.  The first column has names."""
-        return index > 0 and all(text[:1] in "+-.0123456789" for text in self.column(index))
+        return index > 0 and all(text[:1] in "+-.0123456789" for text in self.get_column(index))
 
 
 class Sheet(msgspec.Struct, frozen=True):
@@ -111,6 +111,6 @@ class Report(msgspec.Struct, frozen=True):
         """The blocks of all sections."""
         return [block for section in self.sections for block in section.blocks]
 
-    def sections_for(self, medium: Medium) -> list[Section]:
+    def select_sections(self, medium: Medium) -> list[Section]:
         """The sections that a medium shows."""
         return [section for section in self.sections if section.only in (None, medium)]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import make_extra_error
 from drlctl.runtime.files import write_atomically
 
 try:
@@ -18,9 +18,9 @@ try:
     from matplotlib.figure import Figure
     from matplotlib.ticker import LogLocator, NullFormatter
 except ImportError as exc:
-    raise missing_extra("a plot", "report") from exc
+    raise make_extra_error("a plot", "report") from exc
 
-__all__ = ["COLUMN_INCHES", "Axes", "Figure", "legend_below", "plain_log", "write_figure"]
+__all__ = ["COLUMN_INCHES", "Axes", "Figure", "add_legend_below", "label_log_axis", "write_figure"]
 
 COLUMN_INCHES = 3.5
 """Width of every figure: one column of a two-column paper (IEEE)."""
@@ -84,14 +84,14 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
     return files["png"]
 
 
-def plain_log(axis: Axis) -> None:
+def label_log_axis(axis: Axis) -> None:
     """Label a logarithmic axis at 1, 2 and 5 times powers of ten, in decimal notation."""
     axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
     axis.set_major_formatter(lambda value, _: f"{value:g}")
     axis.set_minor_formatter(NullFormatter())
 
 
-def legend_below(figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any) -> None:
+def add_legend_below(figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any) -> None:
     """A legend below all axes, with as many columns as the figure's width allows."""
     for num_columns in range(min(4, len(labels)), 0, -1):
         legend = figure.legend(handles, labels, loc="outside lower center", ncols=num_columns, **options)

@@ -14,7 +14,7 @@ import msgspec
 from drlctl.experiments.output.report import Grid, Report, Sheet
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.text import printable
+from drlctl.runtime.text import make_printable
 
 PLACES: dict[str, tuple[str, ...]] = {
     "accuracy_range": ("low", "high"),
@@ -40,7 +40,7 @@ def write_tables(report: Report, folder: Path) -> None:
 
 def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format nested data as CSV, one line per row.  A missing value is an empty cell.  A field that all rows lack has no column."""
-    flat = [{_cell(name): _cell(value) for name, value in _flat(row)} for row in rows]
+    flat = [{_escape_cell(name): _escape_cell(value) for name, value in _flatten(row)} for row in rows]
     columns = dict.fromkeys(name for row in flat for name in row)
     text = io.StringIO()
     writer = csv.DictWriter(text, columns, lineterminator="\n")
@@ -51,16 +51,16 @@ def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
 
 def as_latex(grid: Grid) -> str:
     """A `tabular` that needs no package."""
-    lines = [" & ".join(_escaped(str(cell)) for cell in row) + r" \\" for row in (grid.header, *grid.rows)]
+    lines = [" & ".join(_escape_latex(str(cell)) for cell in row) + r" \\" for row in (grid.header, *grid.rows)]
     columns = "l" + "r" * (len(grid.header) - 1)
     return "\n".join([rf"\begin{{tabular}}{{{columns}}}", r"\hline", lines[0], r"\hline", *lines[1:], r"\hline", r"\end{tabular}", ""])
 
 
-def _flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Nested data as (path, scalar).  Lists of any length, like the seeds, are left out."""
     if isinstance(value, Mapping):
         for name, each in value.items():
-            yield from _flat(each, f"{path}.{name}" if path else name)
+            yield from _flatten(each, f"{path}.{name}" if path else name)
     elif isinstance(value, list | tuple):
         names = PLACES.get(path.rpartition(".")[2], OTHER_PLACES.get(len(value), ()))
         if len(names) == len(value) and not any(isinstance(each, Mapping | str) for each in value):
@@ -69,16 +69,16 @@ def _flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         yield path, value
 
 
-def _cell(value: Any) -> Any:
+def _escape_cell(value: Any) -> Any:
     """A value of a CSV file.  Text that a spreadsheet would run as a formula gets an apostrophe in front."""
     if not isinstance(value, str):
         return value
-    text = printable(value)
+    text = make_printable(value)
     if text.lstrip().startswith(("=", "+", "-", "@")):
         return f"'{text}"
     return text
 
 
-def _escaped(text: str) -> str:
-    text = printable(text)
+def _escape_latex(text: str) -> str:
+    text = make_printable(text)
     return _MINUS.sub("$-$", _SPECIAL.sub(lambda found: f"\\{found[0]}", text.replace("\\", "/").replace("~", " ").replace("^", "")))

@@ -11,7 +11,7 @@ from typing import TextIO
 import msgspec
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Text
-from drlctl.runtime.text import printable
+from drlctl.runtime.text import make_printable
 
 GAP = 2
 """Blanks between two columns."""
@@ -22,7 +22,7 @@ PROSE_CHARS = 24
 def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
     """Print the text and the tables of a report, with an empty line in place of each heading; all columns if `wide`."""
     has_begun = False
-    for section in report.sections_for("terminal"):
+    for section in report.select_sections("terminal"):
         blocks = [block for block in section.blocks if isinstance(block, Facts | Grid) or (isinstance(block, Text) and block.lines)]
         if blocks and section.title and has_begun:
             print_lines([""], file)
@@ -30,11 +30,11 @@ def print_report(report: Report, file: TextIO | None = None, *, wide: bool = Fal
             if isinstance(block, Grid):
                 print_grid(block, file, wide=wide)
             else:
-                print_lines(_lines(block), file)
+                print_lines(_format_lines(block), file)
             has_begun = True
 
 
-def _lines(block: Text | Facts) -> Sequence[str]:
+def _format_lines(block: Text | Facts) -> Sequence[str]:
     if isinstance(block, Facts):
         return [f"{name}: {value}" for name, value in block.pairs]
     if block.title:
@@ -49,20 +49,20 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     from rich.text import Text as Literally
 
     stream = file or sys.stdout
-    rows = tuple(tuple(printable(str(cell)) for cell in row) for row in grid.rows)
-    grid = msgspec.structs.replace(grid, header=tuple(map(printable, grid.header)), rows=rows)
+    rows = tuple(tuple(make_printable(str(cell)) for cell in row) for row in grid.rows)
+    grid = msgspec.structs.replace(grid, header=tuple(map(make_printable, grid.header)), rows=rows)
     width = Console(file=stream).width
-    widths = _widths(grid, whole_titles=True)
-    if not wide and _total(widths) > width:
-        widths = _widths(grid, whole_titles=False)
-        while _total(widths) > width and len(widths) > 2:
+    widths = _measure_widths(grid, whole_titles=True)
+    if not wide and _sum_widths(widths) > width:
+        widths = _measure_widths(grid, whole_titles=False)
+        while _sum_widths(widths) > width and len(widths) > 2:
             widths.pop()
     table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     columns = []
     for column, (title, needed) in enumerate(zip(grid.header, widths, strict=False)):
-        cells = grid.column(column)
+        cells = grid.get_column(column)
         if title == grid.prose and not wide:
-            cells = [_fill(cell, needed + max(0, width - _total(widths))) for cell in cells]
+            cells = [_fill(cell, needed + max(0, width - _sum_widths(widths))) for cell in cells]
         table.add_column(Literally(_fill(title, needed)), justify="right" if grid.is_numeric(column) else "left", no_wrap=True)
         columns.append(cells)
     for index, row in enumerate(zip(*columns, strict=True)):
@@ -79,12 +79,12 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
 def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool = False) -> None:
     """Print lines of text.  On a terminal, or with `wrap`, they are wrapped between words; elsewhere they stay whole, for grep."""
     stream = file or sys.stdout
-    for line in map(printable, lines):
-        stream.write((wrapped(line) if wrap or stream.isatty() else line) + "\n")
+    for line in map(make_printable, lines):
+        stream.write((wrap_line(line) if wrap or stream.isatty() else line) + "\n")
     stream.flush()
 
 
-def wrapped(line: str) -> str:
+def wrap_line(line: str) -> str:
     """Wrap a line to the terminal's width.  Continuation lines are indented by two blanks more than the first."""
     width = shutil.get_terminal_size().columns
     if len(line) > width:
@@ -97,15 +97,15 @@ def _fill(text: str, width: int, indent: str = "") -> str:
     return "\n".join(textwrap.wrap(text, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False))
 
 
-def _widths(grid: Grid, *, whole_titles: bool) -> list[int]:
+def _measure_widths(grid: Grid, *, whole_titles: bool) -> list[int]:
     """Characters that each column needs for its longest cell, and for its title or the longest word in it."""
     widths = []
     for column, title in enumerate(grid.header):
-        longest = max(map(len, grid.column(column)), default=1)
+        longest = max(map(len, grid.get_column(column)), default=1)
         words = [title] if whole_titles else title.split()
         widths.append(max(min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words)))
     return widths
 
 
-def _total(widths: Sequence[int]) -> int:
+def _sum_widths(widths: Sequence[int]) -> int:
     return sum(widths) + GAP * (len(widths) - 1)

@@ -10,24 +10,24 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 import numpy as np
 
-from drlctl.envs.objective import TERMS, TRAINING_TERM, used_memory_bytes
+from drlctl.envs.objective import TERMS, TRAINING_TERM, sum_used_memory_bytes
 from drlctl.envs.observation_batch import FloatArray
-from drlctl.experiments.results.records import Record, by_policy
+from drlctl.experiments.results.records import Record, group_by_policy
 
 
-def _simulator_error_percent(record: Record) -> float | None:
+def _compute_sim_error_percent(record: Record) -> float | None:
     """The error of the simulated latency for the same decision, in percent of the live latency; None unless both were answered."""
     if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
         return None
     return 100 * (record.simulated_latency_s / record.latency_s - 1)
 
 
-def term_column(term: str) -> str:
+def name_term_column(term: str) -> str:
     """The name of the column with one term of the cost."""
     return f"cost.{term}"
 
 
-def _term(term: str) -> Callable[[Record], float | None]:
+def _make_term_getter(term: str) -> Callable[[Record], float | None]:
     return lambda record: record.cost_terms.get(term)
 
 
@@ -43,14 +43,14 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "uplink_bytes": lambda record: record.link_bytes[0],
     "wan_bytes": lambda record: record.link_bytes[1],
     "downlink_bytes": lambda record: record.down_bytes[0],
-    "memory_bytes": lambda record: used_memory_bytes(record.memory_bytes, record.breakdown),
+    "memory_bytes": lambda record: sum_used_memory_bytes(record.memory_bytes, record.breakdown),
     "leakage": lambda record: record.leakage,
     "reused": lambda record: record.reused != "no",
     "fallback": lambda record: record.decided_by == "fallback",
     "decision_s": lambda record: record.decision_s,
     "thinking_s": lambda record: record.thinking_s,
-    "simulator_error_percent": _simulator_error_percent,
-    **{term_column(term): _term(term) for term in (*TERMS, TRAINING_TERM)},
+    "simulator_error_percent": _compute_sim_error_percent,
+    **{name_term_column(term): _make_term_getter(term) for term in (*TERMS, TRAINING_TERM)},
 }
 """Column -> its value for a record; None if that is not known.
 
@@ -74,33 +74,33 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
         """The number of training seeds: 1 unless the arm is a policy that was trained several times."""
         return len(self.columns["cost"])
 
-    def known(self, name: str) -> FloatArray:
+    def get_known(self, name: str) -> FloatArray:
         """The known values of a column, [N].  Raises KeyError for a name that is neither here nor in `COLUMNS`."""
         if name not in self.columns and name in COLUMNS:
             return np.empty(0)
-        return _known(self.columns[name])
+        return _drop_unknown(self.columns[name])
 
     def mean(self, name: str) -> float | None:
         """The mean of the known values of a column; None if there are none."""
-        values = self.known(name)
+        values = self.get_known(name)
         if len(values):
             return float(values.mean())
         return None
 
-    def by_episode(self, name: str) -> list[FloatArray]:
+    def split_by_episode(self, name: str) -> list[FloatArray]:
         """For each seed, the known values of its requests in order, as means over the training seeds."""
-        return [_known(episode) for episode in self.columns[name].mean(axis=0)]
+        return [_drop_unknown(episode) for episode in self.columns[name].mean(axis=0)]
 
-    def by_training(self, name: str) -> FloatArray:
+    def average_by_training(self, name: str) -> FloatArray:
         """The mean of a column for each training seed."""
-        return np.array([_known(training).mean() for training in self.columns[name]])
+        return np.array([_drop_unknown(training).mean() for training in self.columns[name]])
 
     def where(self, keep: np.ndarray) -> Results:
         """Only the requests for which `keep`, bool [episodes, requests], is true."""
         return Results(seeds=self.seeds, columns={name: np.where(keep, values, np.nan) for name, values in self.columns.items()})
 
 
-def results_of(records: Sequence[Record]) -> Results:
+def tabulate_records(records: Sequence[Record]) -> Results:
     """All `COLUMNS` of the records of one arm, at least one.  The episodes are in the order of their seeds."""
     seeds = sorted({record.seed for record in records})
     episodes = np.searchsorted(seeds, [record.seed for record in records])
@@ -112,41 +112,41 @@ def results_of(records: Sequence[Record]) -> Results:
     return Results(seeds=tuple(seeds), columns=columns)
 
 
-def by_arm(records: Iterable[Record]) -> dict[str, Results]:
+def tabulate_arms(records: Iterable[Record]) -> dict[str, Results]:
     """The results of each policy in the records, in the order in which the policies first appear."""
-    return {name: results_of(group) for name, group in by_policy(records).items()}
+    return {name: tabulate_records(group) for name, group in group_by_policy(records).items()}
 
 
 def join_episodes(parts: Sequence[Results]) -> Results:
     """The results of one arm on several groups of episodes, in their order."""
-    return Results(seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenated(parts, axis=1))
+    return Results(seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenate(parts, axis=1))
 
 
 def join_trainings(parts: Sequence[Results]) -> Results:
     """The results of several trainings of one policy on the same episodes."""
-    return Results(seeds=parts[0].seeds, columns=_concatenated(parts, axis=0))
+    return Results(seeds=parts[0].seeds, columns=_concatenate(parts, axis=0))
 
 
-def paired(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:
+def pair_arms(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:
     """Restrict both arms to the requests for which both have a value in `column`.  There may be no such requests."""
     seeds = tuple(sorted({*left.seeds} & {*right.seeds}))
     num_requests = min(arm.columns["cost"].shape[2] for arm in (left, right))
-    left = _selected(left, seeds, num_requests)
-    right = _selected(right, seeds, num_requests)
+    left = _select(left, seeds, num_requests)
+    right = _select(right, seeds, num_requests)
     both = ~np.isnan(left.columns[column][0] + right.columns[column][0])
     return left.where(both), right.where(both)
 
 
-def _selected(results: Results, seeds: tuple[int, ...], num_requests: int) -> Results:
+def _select(results: Results, seeds: tuple[int, ...], num_requests: int) -> Results:
     place = {seed: index for index, seed in enumerate(results.seeds)}
     episodes = [place[seed] for seed in seeds]
     return Results(seeds=seeds, columns={name: values[:, episodes, :num_requests] for name, values in results.columns.items()})
 
 
-def _concatenated(parts: Sequence[Results], axis: int) -> dict[str, FloatArray]:
+def _concatenate(parts: Sequence[Results], axis: int) -> dict[str, FloatArray]:
     return {name: np.concatenate([part.columns[name] for part in parts], axis=axis) for name in parts[0].columns}
 
 
-def _known(values: FloatArray) -> FloatArray:
+def _drop_unknown(values: FloatArray) -> FloatArray:
     known: FloatArray = values[~np.isnan(values)]
     return known

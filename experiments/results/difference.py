@@ -6,8 +6,8 @@ from typing import Literal
 
 import msgspec
 
-from drlctl.experiments.results.columns import Results, paired
-from drlctl.experiments.results.stats import Estimate, mean_interval, saving_interval
+from drlctl.experiments.results.columns import Results, pair_arms
+from drlctl.experiments.results.stats import Estimate, estimate_mean, estimate_saving
 
 USELESS = 100
 """The interval of a cost ratio is uninformative if its limits differ by more than this factor."""
@@ -70,17 +70,17 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
         return f"{value:+.1%}"
 
 
-def difference(arm: Results, reference: Results, column: str = "cost") -> Difference | None:
+def compute_difference(arm: Results, reference: Results, column: str = "cost") -> Difference | None:
     """The difference in a column over the requests for which both arms know it; None if there are none.
 
     Pairing shortens the interval, because both arms have the same arrivals, inputs and links.
     """
-    arm, reference = paired(arm, reference, column)
-    if not len(arm.known(column)):
+    arm, reference = pair_arms(arm, reference, column)
+    if not len(arm.get_known(column)):
         return None
-    own = arm.by_episode(column)
-    other = reference.by_episode(column)
-    trainings = [arm.by_training(column), reference.by_training(column)]
-    saving = saving_interval(own, other, trainings)
-    absolute = mean_interval([left - right for left, right in zip(own, other, strict=True)], trainings)
+    own = arm.split_by_episode(column)
+    other = reference.split_by_episode(column)
+    trainings = [arm.average_by_training(column), reference.average_by_training(column)]
+    saving = estimate_saving(own, other, trainings)
+    absolute = estimate_mean([left - right for left, right in zip(own, other, strict=True)], trainings)
     return Difference(absolute=absolute, relative=-saving if saving is not None else None)

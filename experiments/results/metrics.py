@@ -99,7 +99,7 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
             return f"{self.column} {self.unit.symbol}"
         return self.column
 
-    def cell(self, figures: Figures) -> str:
+    def format_cell(self, figures: Figures) -> str:
         """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
         value = getattr(figures, self.key)
         if value is None:
@@ -108,24 +108,24 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
             return f"{value}/{figures.requests}"
         return self.unit.write(value)
 
-    def phrase(self, value: float) -> str:
+    def format_phrase(self, value: float) -> str:
         """A value in a sentence: `51 ms`."""
         return self.unit.write(value) + (f" {self.unit.symbol}" if self.unit.symbol not in ("", "%") else "")
 
 
-def accuracy(results: Results) -> float | None:
+def compute_accuracy(results: Results) -> float | None:
     """Right answers per request; a request without an answer counts as wrong.  None if the answers have no labels."""
-    num_requests = len(results.known("cost"))
-    right = results.known("right")
-    has_labels = len(right) == num_requests or len(right) > results.known("failed").sum()
+    num_requests = len(results.get_known("cost"))
+    right = results.get_known("right")
+    has_labels = len(right) == num_requests or len(right) > results.get_known("failed").sum()
     if has_labels:
         return float(right.sum() / num_requests)
     return None
 
 
-def worst_device_cost(results: Results) -> float | None:
+def find_worst_device_cost(results: Results) -> float | None:
     """The highest mean cost of a device in an episode, as a mean over the episodes.  None with one device."""
-    if len(np.unique(results.known("device"))) < 2:
+    if len(np.unique(results.get_known("device"))) < 2:
         return None
     costs, devices = (results.columns[name].reshape(-1, results.columns[name].shape[2]) for name in ("cost", "device"))
     worst = []
@@ -135,86 +135,88 @@ def worst_device_cost(results: Results) -> float | None:
     return float(np.mean(worst))
 
 
-def _over(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
+def _make_reducer(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
     """Make a function that applies `reduce` to the known values of a column.  It returns None if there are none."""
-    return lambda results: kind(reduce(values)) if len(values := results.known(column)) else None
+    return lambda results: kind(reduce(values)) if len(values := results.get_known(column)) else None
 
 
-def _mean(column: str) -> Callable[[Results], float | None]:
-    return _over(column, np.mean)
+def _make_mean(column: str) -> Callable[[Results], float | None]:
+    return _make_reducer(column, np.mean)
 
 
-def _count(column: str) -> Callable[[Results], float | None]:
-    return _over(column, np.sum, int)
+def _make_count(column: str) -> Callable[[Results], float | None]:
+    return _make_reducer(column, np.sum, int)
 
 
 METRICS: tuple[Metric, ...] = (
-    Metric(key="requests", name="requests", compute=lambda results: len(results.known("cost")), better="neither", shown_in=()),
-    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_mean("cost"), shown_in=("policies",)),
+    Metric(key="requests", name="requests", compute=lambda results: len(results.get_known("cost")), better="neither", shown_in=()),
+    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_make_mean("cost"), shown_in=("policies",)),
     Metric(
-        key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=worst_device_cost,
+        key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=find_worst_device_cost,
         meaning="the highest mean cost of one device in an episode, as a mean over the episodes", shown_in=("policies",),
     ),
     Metric(
-        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_over("latency_s", np.median),
+        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_make_reducer("latency_s", np.median),
         meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",
     ),
-    Metric(key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_over("latency_s", partial(np.percentile, q=95))),
     Metric(
-        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_mean("miss"),
+        key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=95))
+    ),
+    Metric(
+        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_make_mean("miss"),
         meaning="requests without an answer by their deadline: the failed ones, and those whose answer reached the client late",
         shown_in=("policies", "conclusions"),
     ),
     Metric(
-        key="failed", column="failed", name="failed requests", compute=_count("failed"),
+        key="failed", column="failed", name="failed requests", compute=_make_count("failed"),
         meaning="requests that never got an answer", shown_in=("policies", "techniques"),
     ),
     Metric(
-        key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=accuracy, better="more",
+        key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
         meaning="right answers per request; a request without an answer counts as wrong",
     ),
     Metric(
-        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_mean("energy_joules"),
+        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_make_mean("energy_joules"),
         meaning="of the device per request, MODELLED",
     ),
     Metric(
-        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_mean("uplink_bytes"),
+        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_make_mean("uplink_bytes"),
         meaning="sent up per request, headers included",
     ),
-    Metric(key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_mean("wan_bytes"), shown_in=("techniques",)),
+    Metric(key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_make_mean("wan_bytes"), shown_in=("techniques",)),
     Metric(
-        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_mean("downlink_bytes"),
+        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_make_mean("downlink_bytes"),
         meaning="sent down to the device per request", shown_in=(),
     ),
     Metric(
-        key="memory_used_bytes", column="memory", name="memory", unit=MB, compute=_over("memory_bytes", np.max, int),
+        key="memory_used_bytes", column="memory", name="memory", unit=MB, compute=_make_reducer("memory_bytes", np.max, int),
         meaning="peak resident sets of the tiers that computed, summed; the largest of all requests", shown_in=("techniques",),
     ),
     Metric(
-        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_mean("leakage"),
+        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_make_mean("leakage"),
         meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
         shown_in=("policies", "techniques"),
     ),
     Metric(
-        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_mean("reused"),
+        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_make_mean("reused"),
         better="neither", meaning="requests answered from a cache or by the frame filter", shown_in=("techniques",),
     ),
     Metric(
-        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_over("decision_s", np.median),
+        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_make_reducer("decision_s", np.median),
         meaning="median time until the decision was there, as the device saw it", shown_in=("policies",),
     ),
     Metric(
-        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_over("thinking_s", np.median),
+        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_make_reducer("thinking_s", np.median),
         meaning="median time that the policy alone takes", shown_in=(),
     ),
     Metric(
-        key="fallbacks", column="fallbacks", name="fallbacks", compute=_count("fallback"),
+        key="fallbacks", column="fallbacks", name="fallbacks", compute=_make_count("fallback"),
         better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
         shown_in=("policies",),
     ),
     Metric(
         key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),
-        compute=_over("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
+        compute=_make_reducer("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
         meaning="median error of the simulated latency for the same decisions", shown_in=("techniques",),
     ),
 )  # fmt: skip
@@ -225,17 +227,17 @@ def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:
     return {metric.key: metric.compute(results) for metric in METRICS if metric.key in kind.__struct_fields__}
 
 
-def metrics_in(place: Place) -> list[Metric]:
+def list_metrics(place: Place) -> list[Metric]:
     """The metrics that are shown in `place`, in the order of their columns."""
     return [metric for metric in METRICS if place in metric.shown_in]
 
 
-def metrics_legend(place: Place) -> list[tuple[str, str]]:
+def make_metrics_legend(place: Place) -> list[tuple[str, str]]:
     """The pairs (column title, explanation) for the metrics in `place` that have an explanation."""
-    return [(metric.column, metric.meaning) for metric in metrics_in(place) if metric.meaning]
+    return [(metric.column, metric.meaning) for metric in list_metrics(place) if metric.meaning]
 
 
-def saving_text(saved_fraction: float, whole: str) -> str:
+def describe_saving(saved_fraction: float, whole: str) -> str:
     """`saves 12.0% of the time`, or `adds 3.0% to the time` if nothing is saved."""
     if saved_fraction >= 0:
         return f"saves {saved_fraction:.1%} of {whole}"

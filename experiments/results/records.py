@@ -100,7 +100,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return self.failed or self.latency_s > self.deadline_s > 0
 
 
-def by_policy(records: Iterable[Record]) -> dict[str, list[Record]]:
+def group_by_policy(records: Iterable[Record]) -> dict[str, list[Record]]:
     """Records grouped by policy, policies in the order they first appear."""
     groups: dict[str, list[Record]] = {}
     for record in records:

@@ -34,7 +34,7 @@ import tomli_w
 
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import locked, read_json, write_atomically, write_json
+from drlctl.runtime.files import hold_lock, read_json, write_atomically, write_json
 from drlctl.runtime.host.software import find_version
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -98,7 +98,7 @@ class RunFolder:
 
     def save_scenario(self, scenario: Scenario) -> None:
         """Write scenario.toml.  Raises OSError."""
-        write_atomically(self.scenario, tomli_w.dumps(_without_none(msgspec.to_builtins(scenario))).encode())
+        write_atomically(self.scenario, tomli_w.dumps(_drop_none(msgspec.to_builtins(scenario))).encode())
 
 
 def create_run(
@@ -122,7 +122,7 @@ def create_run(
         raise InvalidInput(f"a run needs at least one seed and no seed twice, got {list(seeds)}")
     now = now or datetime.now(UTC)
     subject = scenario if isinstance(scenario, str) else scenario.name
-    folder = _claim(root, name, f"{_safe(subject)}-{now:%Y%m%d-%H%M%S}")
+    folder = _claim(root, name, f"{_sanitise_name(subject)}-{now:%Y%m%d-%H%M%S}")
     info = RunInfo(
         name=folder.path.name,
         command=shlex.join(command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]),
@@ -148,14 +148,14 @@ def open_run(path: Path) -> RunFolder:
 
 
 @contextlib.contextmanager
-def held(folder: RunFolder) -> Iterator[None]:
+def lock_run(folder: RunFolder) -> Iterator[None]:
     """Lock the run's folder against other processes during the `with` block.  The lock ends with the process at the latest.
 
     Raises InvalidInput if another process has locked it, OSError if the folder cannot be written.
     """
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(locked(folder.path / _LOCK_NAME, wait=False))
+            stack.enter_context(hold_lock(folder.path / _LOCK_NAME, wait=False))
         except BlockingIOError:
             raise InvalidInput(f"another process uses {folder.path}: wait for its end, or stop it") from None
         yield
@@ -187,14 +187,14 @@ def _claim(root: Path, name: str | None, automatic: str) -> RunFolder:
     raise InvalidInput(f"{root} has 999 runs named {automatic}; choose a name for this one")
 
 
-def _without_none(data: Any) -> Any:
+def _drop_none(data: Any) -> Any:
     """Plain data without the keys whose value is None, which TOML cannot express."""
     if isinstance(data, dict):
-        return {key: _without_none(value) for key, value in data.items() if value is not None}
+        return {key: _drop_none(value) for key, value in data.items() if value is not None}
     if isinstance(data, list | tuple):
-        return [_without_none(item) for item in data]
+        return [_drop_none(item) for item in data]
     return data
 
 
-def _safe(text: str) -> str:
+def _sanitise_name(text: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip("-.")[:60] or "run"

@@ -54,7 +54,7 @@ class Estimate(msgspec.Struct, frozen=True, kw_only=True):
         return Estimate(mean=0.0 - self.mean, low=0.0 - self.high, high=0.0 - self.low)  # 0 stays 0, not -0
 
 
-def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = (), *, is_cost: bool = False) -> Estimate:
+def estimate_mean(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = (), *, is_cost: bool = False) -> Estimate:
     """Mean over all requests with its 95 % interval.
 
     `series` has one float array [R_s] per seed.  A single seed counts as two, its first and its second half.
@@ -65,32 +65,32 @@ def mean_interval(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
     series = [np.asarray(values, dtype=np.float64) for values in series if len(values)]
     if not series or not all(np.isfinite(values).all() for values in series):
         raise InvalidInput("an interval needs at least one value, and finite values only")
-    sums, sizes = _sums([np.stack([values, np.ones(len(values))], axis=1) for values in series])
+    sums, sizes = _sum_by_seed([np.stack([values, np.ones(len(values))], axis=1) for values in series])
     mean = float(sums.sum() / sizes.sum())
-    half = _half_width((sums - mean * sizes) / sizes.mean(), SKEWNESS, [means - means.mean() for means in trainings])
+    half = _compute_half_width((sums - mean * sizes) / sizes.mean(), SKEWNESS, [means - means.mean() for means in trainings])
     if is_cost and mean > 0 and min(values.min() for values in series) >= 0:
         factor = math.exp(half / mean)
         return Estimate(mean=mean, low=mean / factor, high=mean * factor)
     return Estimate(mean=mean, low=mean - half, high=mean + half)
 
 
-def saving_interval(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = ()) -> Estimate | None:
+def estimate_saving(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = ()) -> Estimate | None:
     """The relative saving 1 - mean(costs) / mean(dearer) with its 95 % interval, never above 1.
 
     Both have one array per seed, with values for the same requests.  `trainings` as for
-    `mean_interval`.  None if a mean is not positive.
+    `estimate_mean`.  None if a mean is not positive.
     """
-    sums = _sums([np.stack([left, right], axis=1) for left, right in zip(costs, dearer, strict=True) if len(left)])
+    sums = _sum_by_seed([np.stack([left, right], axis=1) for left, right in zip(costs, dearer, strict=True) if len(left)])
     if not sums.size or (sums.sum(axis=1) <= 0).any():
         return None
     own, other = sums / sums.mean(axis=1, keepdims=True)
-    half = _half_width(own - other, PAIRED_SKEWNESS, [means / means.mean() - 1 for means in trainings])
+    half = _compute_half_width(own - other, PAIRED_SKEWNESS, [means / means.mean() - 1 for means in trainings])
     ratio = float(np.divide(*sums.sum(axis=1)))
     factor = math.exp(half)
     return Estimate(mean=1 - ratio, low=1 - ratio * factor, high=1 - ratio / factor)
 
 
-def rank_correlation(left: Sequence[float], right: Sequence[float]) -> tuple[float, float] | None:
+def correlate_ranks(left: Sequence[float], right: Sequence[float]) -> tuple[float, float] | None:
     """Spearman's coefficient and Kendall's tau-b, in [-1, 1]; None if all values of a side are equal."""
     if min(len(set(left)), len(set(right))) < 2:
         return None
@@ -99,7 +99,7 @@ def rank_correlation(left: Sequence[float], right: Sequence[float]) -> tuple[flo
     return float(stats.spearmanr(left, right).statistic), float(stats.kendalltau(left, right).statistic)
 
 
-def _sums(series: Sequence[np.ndarray]) -> np.ndarray:
+def _sum_by_seed(series: Sequence[np.ndarray]) -> np.ndarray:
     """Column sums of arrays [R_s, 2]: float64 [2, seeds].
 
     An interval needs two seeds.  A single one is divided into two halves, and a single request into one that costs twice as much and one
@@ -114,7 +114,7 @@ def _sums(series: Sequence[np.ndarray]) -> np.ndarray:
     return np.array([values.sum(axis=0) for values in parts]).reshape(-1, 2).T
 
 
-def _half_width(episodes: np.ndarray, skewness: float, trainings: Sequence[np.ndarray]) -> float:
+def _compute_half_width(episodes: np.ndarray, skewness: float, trainings: Sequence[np.ndarray]) -> float:
     """Half the interval of a mean, from the deviations of the episodes and, for each policy, those of its training seeds."""
     squares = 0.0
     for deviations, skew in [(episodes, skewness), *((values, 0.0) for values in trainings if len(values) > 1)]:

@@ -20,7 +20,7 @@ POLL_S = 0.02
 
 
 @contextlib.contextmanager
-def device_session(topology: Topology, model_dirs: Iterable[Path]) -> Iterator[Session]:
+def open_device_session(topology: Topology, model_dirs: Iterable[Path]) -> Iterator[Session]:
     """Start the nodes, and connect to the device once it has status reports of all tiers.  Raises SystemFailure."""
     with launch_nodes(topology, *model_dirs) as nodes, Context() as context, Session(context, nodes.device_address) as session:
         until_s = time.perf_counter() + READY_S

@@ -19,9 +19,9 @@ from drlctl.experiments.results.records import Record, RecordWriter, SystemKind
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, run_on_all_devices
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.host.keep_awake import kept_awake
+from drlctl.runtime.host.keep_awake import keep_host_awake
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
-from drlctl.runtime.progress import Progress, between, silent
+from drlctl.runtime.progress import Progress, ignore_progress, scale_progress
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[EpisodeFailure, ...]
 
 
-def for_evaluation(scenario: Scenario) -> Scenario:
+def adapt_for_evaluation(scenario: Scenario) -> Scenario:
     """Set the scenario's episode length to `evaluation.num_requests`.  An evaluation and its systems must use the result."""
     workload = msgspec.structs.replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
     return msgspec.structs.replace(scenario, workload=workload)
@@ -72,7 +72,7 @@ class EpisodeRunner:
         sources: RecordSources | None = None,
         fallback: Policy | None = None,
     ) -> None:
-        """`scenario` comes from `for_evaluation`.  Raises what `make_system` raises."""
+        """`scenario` comes from `adapt_for_evaluation`.  Raises what `make_system` raises."""
         self.system_kind = system_kind
         self._num_requests = scenario.num_requests
         self._annotator = Annotator(run, scenario, system_kind, sources or RecordSources())
@@ -91,14 +91,14 @@ class EpisodeRunner:
         meter = StealMeter()
         try:
             episode = run_on_all_devices(
-                self._running(),
+                self._ensure_system(),
                 turn.policy,
                 turn.seed,
                 num_requests=self._num_requests,
                 fallback=self._fallback,
                 count=lambda num_ended: progress(text, num_ended / self._num_requests),
             )
-            records = self._annotator.records(episode)
+            records = self._annotator.make_records(episode)
         except Exception as exc:  # systems and policies may raise anything; the other episodes go on
             logger.warning("%s, seed %d: episode failed: %s", turn.name, turn.seed, exc, exc_info=not isinstance(exc, DrlctlError))
             self._discard()
@@ -116,7 +116,7 @@ class EpisodeRunner:
         except Exception:
             logger.warning("a failed system could not be closed", exc_info=True)
 
-    def _running(self) -> System:
+    def _ensure_system(self) -> System:
         """The running system, or a new one after `_discard`.  If a start fails, all later calls raise the same error."""
         if self._broken is not None:
             raise self._broken
@@ -157,9 +157,9 @@ def evaluate(
     sources: RecordSources | None = None,
     fallback: Policy | None = None,
     writer: RecordWriter | None = None,
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> Evaluation:
-    """Run `scenario`, which comes from `for_evaluation`, once per policy and seed, as `run_turns` does.
+    """Run `scenario`, which comes from `adapt_for_evaluation`, once per policy and seed, as `run_turns` does.
 
     The scenario's evaluation section limits the repeated episodes, and decides whether the processors are kept awake.
     Raises what the first call of `make_system` raises, and the writer's OSError.
@@ -177,7 +177,7 @@ def run_turns(
     max_repeats: int = 0,
     keep_awake: bool | None = False,
     writer: RecordWriter | None = None,
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> Evaluation:
     """Run episodes one after another, on one runner or several, and write the records of each at its end.
 
@@ -198,31 +198,31 @@ def run_turns(
         if writer is not None:
             writer.write(found)
 
-    with kept_awake(keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False) as awake:
+    with keep_host_awake(keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False) as awake:
         try:
             for index, turn in enumerate(turns):
-                first = turn.runner.run(turn, between(progress, index / len(turns), (index + 1) / len(turns)), awake=awake)
+                first = turn.runner.run(turn, scale_progress(progress, index / len(turns), (index + 1) / len(turns)), awake=awake)
                 if isinstance(first, str):
                     failures.append(EpisodeFailure(policy=turn.name, seed=turn.seed, error=first))
-                elif max_repeats and is_disturbed(_steal(first)):
+                elif max_repeats and is_disturbed(_get_steal(first)):
                     disturbed.append((turn, first))
                 else:
                     keep(first)
-            disturbed.sort(key=lambda pair: _steal(pair[1]))
+            disturbed.sort(key=lambda pair: _get_steal(pair[1]))
             for _ in range(min(max_repeats, len(disturbed))):
                 turn, first = disturbed[-1]
-                again = turn.runner.run(turn, between(progress, 1.0, 1.0), awake=awake, note=", repeated because of steal time")
+                again = turn.runner.run(turn, scale_progress(progress, 1.0, 1.0), awake=awake, note=", repeated because of steal time")
                 disturbed.pop()
-                keep(first if isinstance(again, str) else _less_disturbed(first, again))
+                keep(first if isinstance(again, str) else _choose_less_disturbed(first, again))
         finally:
             for _, first in disturbed:
                 keep(first)
     return Evaluation(records=tuple(records), failures=tuple(failures))
 
 
-def _steal(records: Sequence[Record]) -> float:
+def _get_steal(records: Sequence[Record]) -> float:
     return records[0].host_steal or 0.0
 
 
-def _less_disturbed(first: list[Record], again: list[Record]) -> list[Record]:
-    return [msgspec.structs.replace(record, attempts=2) for record in min(first, again, key=_steal)]
+def _choose_less_disturbed(first: list[Record], again: list[Record]) -> list[Record]:
+    return [msgspec.structs.replace(record, attempts=2) for record in min(first, again, key=_get_steal)]

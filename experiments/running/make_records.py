@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import TRAINING_TERM, JobProgress, cost_terms, job_price
+from drlctl.envs.objective import TRAINING_TERM, JobProgress, compute_cost_terms, price_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
@@ -17,7 +17,7 @@ from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
-from drlctl.runtime.placement import placement
+from drlctl.runtime.placement import describe_placement
 
 Forecast = Callable[[Observation, Decision], float | None]
 """Predicted latency of a decision in an observed state, seconds; None for an unknown decision."""
@@ -38,7 +38,7 @@ class RecordSources(msgspec.Struct, frozen=True, kw_only=True):
 _OF_OUTCOME = tuple(name for name in Outcome.__struct_fields__ if name in Record.__struct_fields__)
 
 
-def record_of(outcome: Outcome, terms: dict[str, float], **fields: Any) -> Record:
+def build_record(outcome: Outcome, terms: dict[str, float], **fields: Any) -> Record:
     """Make a record from the cost terms and `fields`.  Other fields are copied from the outcome's fields of the same name."""
     copied = {name: getattr(outcome, name) for name in _OF_OUTCOME}
     return Record(cost=sum(terms.values()), cost_terms=terms, **(copied | fields))
@@ -48,13 +48,13 @@ class Annotator:
     """Converts the episodes of one run to records."""
 
     def __init__(self, run: str, scenario: Scenario, system: SystemKind, sources: RecordSources) -> None:
-        """`scenario` must come from `for_evaluation`, because its workload determines the arrivals."""
+        """`scenario` must come from `adapt_for_evaluation`, because its workload determines the arrivals."""
         self._run = run
         self._scenario = scenario
         self._system = system
         self._sources = sources
 
-    def records(self, episode: PlayedEpisode) -> list[Record]:
+    def make_records(self, episode: PlayedEpisode) -> list[Record]:
         """One record per outcome, in the order of request ids.  Raises SystemFailure for an outcome of an unknown request."""
         scenario = self._scenario
         requests = draw_all_requests(scenario.workload, episode.seed, self._sources.num_examples or 1, scenario.topology.num_devices)
@@ -71,11 +71,11 @@ class Annotator:
             decision = outcome.decision
         else:
             decision = choice.decision if choice is not None else None
-        terms = cost_terms(self._scenario.objective, outcome)
+        terms = compute_cost_terms(self._scenario.objective, outcome)
         if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
-            terms[TRAINING_TERM] = job_price(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
+            terms[TRAINING_TERM] = price_job(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
         exit_ends = self._sources.exit_ends
-        return record_of(
+        return build_record(
             outcome,
             terms,
             run=self._run,
@@ -88,10 +88,10 @@ class Annotator:
             example=int(requests.example[outcome.request_id]) if self._sources.num_examples else None,
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
-            placement=placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
+            placement=describe_placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
             route=outcome.route,
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
-            decision_s=self._decision_s(outcome, choice),
+            decision_s=self._get_decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
             predicted_latency_s=self._forecast(choice, decision) if outcome.reused == "no" else None,
             simulated_latency_s=simulated.latency_s if simulated is not None and simulated.status == "ok" else None,
@@ -105,7 +105,7 @@ class Annotator:
             return None
         return self._sources.forecast(choice.observation, choice.decision)
 
-    def _decision_s(self, outcome: Outcome, choice: TimedDecision | None) -> float | None:
+    def _get_decision_s(self, outcome: Outcome, choice: TimedDecision | None) -> float | None:
         if self._system == "simulated":
             if choice is None:
                 return None
@@ -115,7 +115,7 @@ class Annotator:
         return outcome.breakdown.decision_s
 
 
-def latency_forecast(cost_model: CostModel) -> Forecast:
+def make_latency_forecast(cost_model: CostModel) -> Forecast:
     """Make a function that predicts latencies with the cost model.  It returns None for a decision that the cost model lacks."""
     predictor = Predictor(cost_model)
 

@@ -15,7 +15,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import JobReport, SharedSystem, System, SystemStep, TrainingSystem
-from drlctl.envs.workload import device_seed
+from drlctl.envs.workload import derive_device_seed
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
@@ -113,7 +113,7 @@ def run_episode(
     rule = policy.rule if isinstance(policy, WithTau) else None
     for own in (decider, rule, fallback):
         if own is not None and not isinstance(own, OnDevice):
-            own.reset(device_seed(seed, device))
+            own.reset(derive_device_seed(seed, device))
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
     step: SystemStep | None = _reset(system, decider, seed, tau)
@@ -127,7 +127,7 @@ def run_episode(
         if step.observation is not None and not isinstance(decider, OnDevice):
             choice = _choose(decider, fallback, step.observation)
             if rule is not None:
-                choice = _with_tau(choice, rule)
+                choice = _add_tau(choice, rule)
             choices[choice.observation.request_id] = choice
             step = system.execute(choice.decision)
         else:
@@ -153,7 +153,7 @@ def run_on_all_devices(
     Returns and raises as `run_episode`, with the request ids of envs/workload.py.  An error is raised after all devices have ended.
     """
     if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
-        policy = _for_each_device(policy, system.scenario)
+        policy = _copy_for_each_device(policy, system.scenario)
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
     if len(devices) == 1:
         return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, count=count)
@@ -165,10 +165,7 @@ def run_on_all_devices(
 
     def run_one(index: int) -> PlayedEpisode:
         own, spare = copies[index]
-        if count is not None and not index:
-            count_all = lambda num: count(num * len(devices))
-        else:
-            count_all = None
+        count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
         return run_episode(devices[index], own, seed, num_requests=num_each, fallback=spare, count=count_all, device=index)
 
     with ThreadPoolExecutor(len(devices)) as pool:
@@ -192,7 +189,7 @@ class _CopyForEachDevice:
 
     def reset(self, seed: int) -> None:
         for device, policy in enumerate(self._copies):
-            policy.reset(device_seed(seed, device))
+            policy.reset(derive_device_seed(seed, device))
 
     def decide(self, observation: Observation) -> Decision:
         return self._copies[observation.request_id // self._num_each].decide(observation)
@@ -202,7 +199,7 @@ class _CopyForEachDevice:
             policy.observe(outcome)
 
 
-def _for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
+def _copy_for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
     """Give each device its own copy of a stateful policy.  Batched policies have no state, so all devices share them."""
     if isinstance(policy, OnDevice | WithTau) or is_batched(policy):
         return policy
@@ -233,7 +230,7 @@ def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
         outcomes[outcome.request_id] = outcome
 
 
-def _with_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
+def _add_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
     job = choice.observation.job
     if job is None or not job.tau_due:
         return choice

@@ -13,9 +13,9 @@ from typing import Protocol
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.columns import Results, by_arm, paired
+from drlctl.experiments.results.columns import Results, pair_arms, tabulate_arms
 from drlctl.experiments.results.records import Record
-from drlctl.experiments.results.stats import rank_correlation
+from drlctl.experiments.results.stats import correlate_ranks
 from drlctl.experiments.running.rollout import PlayedEpisode
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.messages import Decision, Outcome, TauSpec
@@ -66,19 +66,19 @@ def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outc
         return {}
 
 
-def sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> SimToLive | None:
+def compare_sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> SimToLive | None:
     """Compare live records, which include replays, with the results of the same policies in a simulator; None without either."""
     replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
     if not replayed and not simulated:
         return None
-    arms = by_arm(live)
-    errors = {name: arm.known("simulator_error_percent") for name, arm in arms.items()}
+    arms = tabulate_arms(live)
+    errors = {name: arm.get_known("simulator_error_percent") for name, arm in arms.items()}
     everything = np.concatenate([*errors.values(), np.empty(0)])
-    pairs = {name: paired(arms[name], arm) for name, arm in simulated.items() if name in arms}
+    pairs = {name: pair_arms(arms[name], arm) for name, arm in simulated.items() if name in arms}
     live_cost = {name: cost for name, (arm, _) in pairs.items() if (cost := arm.mean("cost")) is not None}
     simulated_cost = {name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None}
     names = list(live_cost)
-    spearman, kendall = rank_correlation([*live_cost.values()], [*simulated_cost.values()]) or (None, None)
+    spearman, kendall = correlate_ranks([*live_cost.values()], [*simulated_cost.values()]) or (None, None)
     return SimToLive(
         latency_median_abs_pct_error=_median(np.abs(everything)),
         latency_median_pct_error=_median(everything),

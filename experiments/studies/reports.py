@@ -8,14 +8,14 @@ from drlctl.experiments.output.page import write_page
 from drlctl.experiments.output.report import Report
 from drlctl.experiments.output.tables import write_tables
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
-from drlctl.experiments.studies.fit.report import fit_report
+from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import read_fit_run
-from drlctl.experiments.studies.levels.report import LevelsRun, level_report
+from drlctl.experiments.studies.levels.report import LevelsRun, make_level_report
 from drlctl.experiments.studies.policies.comparison import summarise_run
-from drlctl.experiments.studies.policies.report import run_report
+from drlctl.experiments.studies.policies.report import make_run_report
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
-from drlctl.experiments.studies.techniques.report import technique_report
-from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, video_report
+from drlctl.experiments.studies.techniques.report import make_technique_report
+from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, make_video_report
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
 
@@ -37,17 +37,17 @@ def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Repor
 def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / EFFECTS_NAME).exists():
         effects = read_json(path, tuple[Effect, ...], WHAT)
-        return effects, technique_report(effects, folder.load_scenario())
+        return effects, make_technique_report(effects, folder.load_scenario())
     if (path := folder.path / VIDEO_NAME).exists():
         video = read_json(path, VideoRun, WHAT)
-        return video, video_report(video)
+        return video, make_video_report(video)
     if (folder.path / "replay.json").exists():
         raise InvalidInput(f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.replay {folder.path}` shows it")
     if (folder.path / JOBS_NAME).exists():
         jobs, rounds = read_fit_run(folder)
-        return jobs, fit_report(jobs, rounds)
+        return jobs, make_fit_report(jobs, rounds)
     if folder.summary.exists() and "levels" in read_json(folder.summary, dict[str, Any], WHAT):
         levels = read_json(folder.summary, LevelsRun, WHAT)
-        return levels, level_report(levels)
+        return levels, make_level_report(levels)
     summary = summarise_run(folder)
-    return summary, run_report(folder, summary, with_plots=html)
+    return summary, make_run_report(folder, summary, with_plots=html)

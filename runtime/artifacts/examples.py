@@ -44,7 +44,7 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the right answers are known; those of random inputs are not."""
         return _are_known(self.labels)
 
-    def rows(self, index: np.ndarray | slice) -> Examples:
+    def select_rows(self, index: np.ndarray | slice) -> Examples:
         """Some of the examples."""
         return Examples(images=self.images[index], labels=self.labels[index], further=tuple(each[index] for each in self.further))
 
@@ -56,13 +56,13 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         """`inputs` of every example."""
         return [self.inputs(index) for index in range(len(self.labels))]
 
-    def sent(self, index: int) -> list[np.ndarray]:
+    def get_sent_inputs(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as a client sends them: a picture file is a tensor uint8 [number of bytes]."""
         if isinstance(self.images, PictureFiles):
             return [np.frombuffer(self.images.files[index], np.uint8)]
         return self.inputs(index)
 
-    def file_bytes(self) -> np.ndarray | None:
+    def count_file_bytes(self) -> np.ndarray | None:
         """Size of each picture file, int64 [N]; None if the inputs are tensors."""
         if isinstance(self.images, PictureFiles):
             return np.array([len(file) for file in self.images.files])
@@ -80,7 +80,7 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
 
 def load_examples(directory: Path, split: str) -> Examples:
     """A split, "validation" or "test". Raises UnknownModel if it is missing or the file is corrupt."""
-    with _opened(directory) as arrays:
+    with _open_examples(directory) as arrays:
         images = arrays[f"{split}_images"]
         labels = arrays[f"{split}_labels"]
         if f"{split}_file_ends" in arrays:
@@ -98,7 +98,7 @@ def load_examples(directory: Path, split: str) -> Examples:
 
 def has_labels(directory: Path, split: str) -> bool:
     """`Examples.has_labels` of a split, without loading its inputs. Raises UnknownModel like `load_examples`."""
-    with _opened(directory) as arrays:
+    with _open_examples(directory) as arrays:
         return _are_known(arrays[f"{split}_labels"])
 
 
@@ -108,7 +108,7 @@ def _are_known(labels: np.ndarray) -> bool:
 
 def load_exit_results(directory: Path, split: str, variant: str) -> ExitResults:
     """The results of the variant's exits on a split. Raises UnknownModel like `load_examples`."""
-    with _opened(directory) as arrays:
+    with _open_examples(directory) as arrays:
         return ExitResults(correct=arrays[f"correct_{split}_{variant}"], entropies=arrays[f"entropies_{split}_{variant}"])
 
 
@@ -136,11 +136,11 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
 
 def draw_examples(specs: Iterable[TensorSpec], num: int, rng: np.random.Generator) -> Examples:
     """`num` random requests for a model without data.  `specs`: all its inputs."""
-    first, *further = (np.stack([random_tensor(spec, rng) for _ in range(num)]) for spec in specs)
+    first, *further = (np.stack([draw_tensor(spec, rng) for _ in range(num)]) for spec in specs)
     return Examples(images=first, labels=np.full(num, -1, dtype=np.int64), further=tuple(further))
 
 
-def random_tensor(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
+def draw_tensor(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
     """A random tensor with this shape and dtype: floats are standard normal, bytes uniform.
 
     Larger integers are 0 or 1, because they may be indices, for example of tokens.
@@ -153,7 +153,7 @@ def random_tensor(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
 
 
 @contextmanager
-def _opened(directory: Path) -> Iterator[NpzFile]:
+def _open_examples(directory: Path) -> Iterator[NpzFile]:
     """The file of examples. Errors in the `with` block become UnknownModel."""
     path = directory / EXAMPLES_NAME
     try:
@@ -176,7 +176,7 @@ MAX_SAMPLE = 1000
 def load_sample(directory: Path, split: str) -> Examples:
     """The sample of a split, at most MAX_SAMPLE examples. Raises UnknownModel like `load_examples`."""
     every = load_examples(directory, split)
-    return every.rows(sample_indices(len(every.labels)))
+    return every.select_rows(sample_indices(len(every.labels)))
 
 
 def load_sample_results(directory: Path, split: str, variant: str) -> ExitResults:

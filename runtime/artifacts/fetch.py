@@ -110,7 +110,7 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
         data = b"".join(chunk for _, chunk in _receive_chunks(session, file, 0))
     else:
         fetch_parts(session, file, parts)
-        data = parts.beginning(file.sha256)
+        data = parts.read_beginning(file.sha256)
         parts.drop_parts(file.sha256)
     if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
         raise WrongContent(f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with {digest[:12]}")

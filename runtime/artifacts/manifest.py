@@ -22,15 +22,15 @@ import numpy as np
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.artifacts.version import NOT_IN_VERSION, version_of
-from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, unknown_name
-from drlctl.runtime.files import below
+from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
+from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, describe_unknown_name
+from drlctl.runtime.files import resolve_below
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
-from drlctl.runtime.newer_data import has_unknown_name, newer_file_text, unknown_fields
+from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.raw import raw_bytes
+from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
 MANIFEST_NAME = "manifest.json"
 FORMAT = 1
@@ -103,7 +103,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         """Total size of its segments and weights in the model folder."""
         return sum(file.num_bytes for file in {*self.segments.values(), self.weights} if file is not None)
 
-    def exit_costs_s(self, exit_ends: tuple[int, ...]) -> list[float]:
+    def compute_exit_costs_s(self, exit_ends: tuple[int, ...]) -> list[float]:
         """Reference seconds until each exit: its stages, its head, and the heads of earlier exits."""
         return [sum(self.stage_reference_s[:end]) + sum(self.head_reference_s[: exit + 1]) for exit, end in enumerate(exit_ends)]
 
@@ -122,15 +122,15 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         is_whole = stop - start == len(self.stage_reference_s)
         return is_whole and self.weights.num_bytes - shared_bytes < LARGE_WEIGHTS_BYTES
 
-    def sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
+    def list_sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
         """The segments whose sessions a node needs to compute stages [start, stop) and the head of `exit`, if any."""
         if self.is_worth_a_session(start, stop):
             return [(start, stop, exit)]
         return [*((stage, stage + 1, None) for stage in range(start, stop - 1)), (stop - 1, stop, exit)]
 
-    def cut_bytes(self, cut: int) -> int:
+    def count_cut_bytes(self, cut: int) -> int:
         """Total raw size of the tensors of a cut."""
-        return payload_bytes(self.cuts[cut])
+        return count_payload_bytes(self.cuts[cut])
 
 
 class PictureInput(PictureSpec, frozen=True, kw_only=True):
@@ -141,7 +141,7 @@ class PictureInput(PictureSpec, frozen=True, kw_only=True):
     decode_s_per_byte: float = 0.0
     """Additional seconds per byte of the file."""
 
-    def reference_s(self, num_bytes: int) -> float:
+    def estimate_reference_s(self, num_bytes: int) -> float:
         """Reference seconds for a file."""
         return self.decode_s + self.decode_s_per_byte * num_bytes
 
@@ -196,7 +196,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @functools.cached_property
     def version(self) -> str:
         """Hash of everything that decides the answers. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
-        return version_of(self)
+        return compute_version(self)
 
     @property
     def evidence(self) -> dict[str, Evidence] | None:
@@ -211,7 +211,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if decision.model != self.model:
             raise UnknownModel(f"expected a decision for {self.model!r}, got one for {decision.model!r}")
         if decision.variant not in self.variants:
-            raise UnknownModel(unknown_name(f"variant of {self.model}", decision.variant, sorted(self.variants)))
+            raise UnknownModel(describe_unknown_name(f"variant of {self.model}", decision.variant, sorted(self.variants)))
         if decision.exit >= len(self.exit_ends):
             raise InvalidDecision(f"exit {decision.exit} of {self.model!r} does not exist; exits are 0..{len(self.exit_ends) - 1}")
         end = self.exit_ends[decision.exit]
@@ -277,32 +277,32 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def input_types(self) -> tuple[TensorType, ...]:
         """`inputs` with their names."""
-        return _named(self.input_names, self.inputs)
+        return _name_tensors(self.input_names, self.inputs)
 
     @property
     def output_types(self) -> tuple[TensorType, ...]:
         """The outputs of the last exit, as a user's file declares them or as they were measured."""
-        return self.own_outputs or _named(self.output_names, next(iter(self.variants.values())).outputs[-1])
+        return self.own_outputs or _name_tensors(self.output_names, next(iter(self.variants.values())).outputs[-1])
 
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""
         return self.exit_ends[decision.exit]
 
-    def similarity(self, decision: Decision) -> float:
+    def get_similarity(self, decision: Decision) -> float:
         """Structural similarity between a picture and what can be rebuilt of it from the tensors that leave the device.
 
         0 if nothing leaves, and 1 for the input itself and for cuts that were not measured.
         """
-        return similarity_of(self.variants[decision.variant].reconstruction_ssim, decision, self.end(decision))
+        return look_up_similarity(self.variants[decision.variant].reconstruction_ssim, decision, self.end(decision))
 
-    def stage_range(self, decision: Decision, tier: Tier) -> tuple[int, int]:
+    def get_stage_range(self, decision: Decision, tier: Tier) -> tuple[int, int]:
         """Stages [start, stop) of a tier under the decision; start == stop for none."""
         p, q = decision.cuts
         bounds = (0, p, q, self.end(decision))
         index = TIERS.index(tier)
         return bounds[index], bounds[index + 1]
 
-    def segments(self, tier: Tier | None = None, early_exit: bool = False) -> list[tuple[int, int, int | None]]:
+    def list_segments(self, tier: Tier | None = None, early_exit: bool = False) -> list[tuple[int, int, int | None]]:
         """(start, stop, exit) of all segments that a tier may run; None: any tier.
 
         With early exits, segments also end and start at exits, and heads run alone.  Every tier also has single stages, to time them.
@@ -316,7 +316,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         match tier:
             case "device":
                 every = [segment for segment in bodies + last if segment[0] in {0, *between} or segment in stages] + heads
-                return [segment for segment in every if segment[1] <= self.largest_segment(tier)[1]]
+                return [segment for segment in every if segment[1] <= self.find_largest_segment(tier)[1]]
             case "cloud":
                 return [segment for segment in bodies if segment[1] in between or segment in stages] + last + heads
             case _:
@@ -327,21 +327,21 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         exits = {end: exit for exit, end in enumerate(self.exit_ends)}
         return [(stage, stage + 1, exits.get(stage + 1)) for stage in range(self.num_stages)]
 
-    def largest_segment(self, tier: Tier) -> tuple[int, int, int]:
+    def find_largest_segment(self, tier: Tier) -> tuple[int, int, int]:
         """(start, stop, exit) of the largest segment of a tier: the whole network, but on a device only the first model of a task."""
         exit = 0 if self.models and tier == "device" else len(self.exit_ends) - 1
         return 0, self.exit_ends[exit], exit
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """Whether the segment supports any batch size."""
-        file = self.variants[variant].segments.get(segment_key(start, stop, exit))
+        file = self.variants[variant].segments.get(name_segment(start, stop, exit))
         return file is not None and file.any_batch
 
-    def early_exits(self, decision: Decision, tier: Tier) -> tuple[int, ...]:
+    def list_early_exits(self, decision: Decision, tier: Tier) -> tuple[int, ...]:
         """Exits before the decision's exit at which a request may stop on this tier."""
         if not decision.early_exit:
             return ()
-        start, stop = self.stage_range(decision, tier)
+        start, stop = self.get_stage_range(decision, tier)
         return tuple(exit for exit, end in enumerate(self.exit_ends[: decision.exit]) if start < end <= stop)
 
     def has_own_answer(self, decision: Decision) -> bool:
@@ -350,11 +350,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
         """Reference seconds of the tier's stages. With early exits, the average over requests that may stop earlier."""
-        start, stop = self.stage_range(decision, tier)
+        start, stop = self.get_stage_range(decision, tier)
         if start == stop:
             return 0.0
         if not decision.early_exit:
-            return self.reference_s(decision.variant, start, stop, decision.exit if stop == self.end(decision) else None)
+            return self.sum_reference_s(decision.variant, start, stop, decision.exit if stop == self.end(decision) else None)
         info = self.variants[decision.variant]
         expected_s = 0.0
         position = 0
@@ -368,7 +368,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             staying -= info.exit_shares[exit]
         return expected_s
 
-    def reference_s(self, variant: str, start: int, stop: int, exit: int | None) -> float:
+    def sum_reference_s(self, variant: str, start: int, stop: int, exit: int | None) -> float:
         """Reference seconds of a segment with its head."""
         info = self.variants[variant]
         return sum(info.stage_reference_s[start:stop]) + (info.head_reference_s[exit] if exit is not None else 0.0)
@@ -383,15 +383,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def full_reference_s(self) -> float:
         """Reference seconds of all stages and the last head of the full model."""
-        return self.reference_s(self.full_variant, 0, self.num_stages, len(self.exit_ends) - 1)
+        return self.sum_reference_s(self.full_variant, 0, self.num_stages, len(self.exit_ends) - 1)
 
 
-def _named(names: Sequence[str], specs: Sequence[TensorSpec]) -> tuple[TensorType, ...]:
+def _name_tensors(names: Sequence[str], specs: Sequence[TensorSpec]) -> tuple[TensorType, ...]:
     return tuple(TensorType(name=name, dtype=spec.dtype, shape=spec.shape) for name, spec in zip(names, specs, strict=True))
 
 
-def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> float:
-    """`Manifest.similarity` from the measurements of the decision's variant.  `end`: number of stages before its exit."""
+def look_up_similarity(measured: Sequence[float], decision: Decision, end: int) -> float:
+    """A decision's similarity, from the measurements of the decision's variant.  `end`: number of stages before its exit."""
     cut = decision.cuts[0]
     if cut >= end:
         return 0.0
@@ -400,12 +400,12 @@ def similarity_of(measured: Sequence[float], decision: Decision, end: int) -> fl
     return 1.0
 
 
-def payload_bytes(specs: Iterable[TensorSpec]) -> int:
+def count_payload_bytes(specs: Iterable[TensorSpec]) -> int:
     """Total raw size of tensors."""
-    return sum(map(raw_bytes, specs))
+    return sum(map(count_raw_bytes, specs))
 
 
-def segment_key(start: int, stop: int, exit: int | None = None) -> str:
+def name_segment(start: int, stop: int, exit: int | None = None) -> str:
     """Name of a segment: "2-5", or "2-5x1" with the head of exit 1."""
     if exit is None:
         return f"{start}-{stop}"
@@ -435,25 +435,25 @@ def parse_manifest(data: bytes, origin: str) -> Manifest:
     try:
         found = msgspec.json.decode(data, type=_Format).format
         if found > FORMAT:
-            raise UnknownModel(newer_file_text(origin, f"format {found} against {FORMAT}"))
+            raise UnknownModel(describe_newer_file(origin, f"format {found} against {FORMAT}"))
         if found < FORMAT:
             raise UnknownModel(
                 f"{origin} has format {found}, but this drlctl reads format {FORMAT}; add the model again with `drlctl models add`"
             )
         manifest = msgspec.json.decode(data, type=Manifest)
-        unknown = unknown_fields(manifest, msgspec.json.decode(data), NOT_IN_VERSION | {"version"})
+        unknown = find_unknown_fields(manifest, msgspec.json.decode(data), NOT_IN_VERSION | {"version"})
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
         raise UnknownModel(
-            newer_file_text(origin, str(exc)) if has_unknown_name(exc) else f"{origin} is not a model manifest: {exc}"
+            describe_newer_file(origin, str(exc)) if has_unknown_name(exc) else f"{origin} is not a model manifest: {exc}"
         ) from exc
     if unknown:
-        raise UnknownModel(newer_file_text(origin, f"it has the field {unknown[0]}"))
+        raise UnknownModel(describe_newer_file(origin, f"it has the field {unknown[0]}"))
     return manifest
 
 
-def path_of(directory: Path, file: StoredFile) -> Path:
+def resolve_path(directory: Path, file: StoredFile) -> Path:
     """The path of a file in a model folder. Raises UnknownModel if it is outside that folder, because manifests may come from elsewhere."""
-    path = below(directory, file.path)
+    path = resolve_below(directory, file.path)
     if path is None:
         raise UnknownModel(f"the manifest in {directory} names the file {file.path!r}, which is not in that folder; do not use this model")
     return path
@@ -461,7 +461,7 @@ def path_of(directory: Path, file: StoredFile) -> Path:
 
 def read_stored(directory: Path, file: StoredFile) -> bytes:
     """The verified content of a file in a model folder. Raises UnknownModel if it is missing or does not match its hash."""
-    path = path_of(directory, file)
+    path = resolve_path(directory, file)
     try:
         data = path.read_bytes()
     except OSError as exc:

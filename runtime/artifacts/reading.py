@@ -50,14 +50,14 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
         gain, offset = BINARY_TO_PAIR[self.scores]
         return values * gain + offset
 
-    def logits(self, scores: np.ndarray) -> np.ndarray:
+    def to_logits(self, scores: np.ndarray) -> np.ndarray:
         """Scores [..., C] of classes that exclude each other -> finite logits, float64 [..., C]."""
         values = self.expand_scores(scores)
         if self.scores == LOGITS:
             return np.maximum(values, -1e300)
         return np.log(np.maximum(values, 1e-300))
 
-    def probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
+    def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
         values = self.expand_scores(scores)
         if self.scores == PROBABILITIES:

@@ -58,7 +58,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     """The site's settings, as the text of a scenario file (drlctl/site/description.py)."""
 
-    def moved_to(self, name: str, key: str) -> str | None:
+    def find_move_address(self, name: str, key: str) -> str | None:
         """The address to which the edge with this name and public key sends its devices; None if it keeps them."""
         return next((move.target_address for move in self.moves if (move.source, move.source_key) == (name, key)), None)
 

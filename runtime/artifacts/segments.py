@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, segment_key
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, name_segment
 from drlctl.runtime.messages import Tier
 
 
@@ -22,9 +22,9 @@ def list_files(manifest: Manifest, tier: Tier) -> list[StoredFile]:
     """The files that a tier needs for any decision, each once: graphs, and the weights that they use."""
     files: dict[str, StoredFile] = {}
     for info in manifest.variants.values():
-        segments = manifest.segments(tier, early_exit=bool(info.exit_thresholds))
-        keys = {segment_key(*part) for segment in segments for part in info.sessions(*segment)}
-        keys.add(segment_key(*manifest.largest_segment(tier)))  # faster than its stages, if it can share their weights
+        segments = manifest.list_segments(tier, early_exit=bool(info.exit_thresholds))
+        keys = {name_segment(*part) for segment in segments for part in info.list_sessions(*segment)}
+        keys.add(name_segment(*manifest.find_largest_segment(tier)))  # faster than its stages, if it can share their weights
         for key in sorted(keys & info.segments.keys()):
             graph = info.segments[key]
             files[graph.sha256] = graph

@@ -111,7 +111,7 @@ class ArtifactStore:
                 self.keep(sha256, data)
                 del self.unsaved[sha256]
 
-    def beginning(self, sha256: str) -> bytes:
+    def read_beginning(self, sha256: str) -> bytes:
         """Read the beginning of a file, as far as `add_part` has stored it. It is not verified."""
         try:
             return (self.directory / f".{sha256}").read_bytes()
@@ -149,7 +149,7 @@ class ArtifactStore:
         """Evict every file that is not held, to make room on a full disk. Returns whether there was one."""
         with self._lock:
             held = frozenset[str]().union(*self._held.values())
-            victims = [path for _, _, path in self._kept() if path.name.lstrip(".") not in held]
+            victims = [path for _, _, path in self._list_kept() if path.name.lstrip(".") not in held]
             for path in victims:
                 _remove(path)
         return bool(victims)
@@ -158,7 +158,7 @@ class ArtifactStore:
 
     def _make_room(self, sha256: str, num_bytes: int) -> None:
         """Evict files until the new one fits. Raises NotStored, without evicting any, if that is impossible."""
-        kept = [entry for entry in self._kept() if entry[2].name != sha256]
+        kept = [entry for entry in self._list_kept() if entry[2].name != sha256]
         held = frozenset[str]().union(*self._held.values())
         excess = sum(size for _, size, _ in kept) + num_bytes - self._max_bytes
         victims = []
@@ -176,7 +176,7 @@ class ArtifactStore:
         for path in victims:
             path.unlink(missing_ok=True)
 
-    def _kept(self) -> Iterator[tuple[int, int, Path]]:
+    def _list_kept(self) -> Iterator[tuple[int, int, Path]]:
         """(last use in ns, bytes, path) of each file, and of each beginning of one."""
         for path in self.directory.iterdir() if os.path.isdir(self.directory) else ():
             if _NAME.fullmatch(path.name):
@@ -208,13 +208,13 @@ class StoredModel:
         return data
 
 
-def manifest_file(folder: Path) -> StoredFile:
+def hash_manifest_file(folder: Path) -> StoredFile:
     """The manifest of a model folder as a StoredFile."""
     data = (folder / MANIFEST_NAME).read_bytes()
     return StoredFile(path=MANIFEST_NAME, sha256=hashlib.sha256(data).hexdigest(), num_bytes=len(data))
 
 
-def stored_files(manifest: Manifest) -> list[StoredFile]:
+def list_stored_files(manifest: Manifest) -> list[StoredFile]:
     """All files that a manifest names."""
     return [file for info in manifest.variants.values() for file in (*info.segments.values(), info.weights) if file is not None]
 

@@ -20,28 +20,28 @@ Only older manifests have `mean_score`."""
 VERSION_DIGITS = 16
 
 
-def version_of(manifest: msgspec.Struct) -> str:
+def compute_version(manifest: msgspec.Struct) -> str:
     """The first digits of the SHA-256 of a manifest. Fields with their default are left out, so a new field changes no version."""
-    return hashlib.sha256(msgspec.json.encode(_counted(manifest), order="deterministic")).hexdigest()[:VERSION_DIGITS]
+    return hashlib.sha256(msgspec.json.encode(_select_counted(manifest), order="deterministic")).hexdigest()[:VERSION_DIGITS]
 
 
-def _counted(value: object) -> object:
+def _select_counted(value: object) -> object:
     """The part of a value that counts for the version, as plain data."""
     if isinstance(value, msgspec.Struct):
-        defaults = _defaults(value.__class__)
-        fields = {name: _counted(getattr(value, name)) for name in value.__struct_fields__ if name not in NOT_IN_VERSION}
+        defaults = _collect_defaults(value.__class__)
+        fields = {name: _select_counted(getattr(value, name)) for name in value.__struct_fields__ if name not in NOT_IN_VERSION}
         return {name: field for name, field in fields.items() if field != defaults[name]}
     if isinstance(value, dict):
-        return {key: _counted(item) for key, item in value.items()}
+        return {key: _select_counted(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [_counted(item) for item in value]
+        return [_select_counted(item) for item in value]
     return value
 
 
 @functools.cache
-def _defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
-    """Field -> its default, as `_counted` gives it; NODEFAULT for a required field."""
+def _collect_defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
+    """Field -> its default, as `_select_counted` gives it; NODEFAULT for a required field."""
     return {
-        field.name: _counted(field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        field.name: _select_counted(field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
         for field in msgspec.structs.fields(kind)
     }

@@ -32,7 +32,7 @@ class ComputePower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             got = f"busy_watts = {self.busy_watts}, idle_watts = {self.idle_watts}"
             raise InvalidConfig(f"busy_watts must be at least idle_watts, got {got}: give both")
 
-    def above_idle_joules(self, compute_s: Any) -> Any:
+    def compute_above_idle_joules(self, compute_s: Any) -> Any:
         """The energy of computing above the idle power: (busy - idle) * compute_s."""
         return (self.busy_watts - self.idle_watts) * compute_s
 
@@ -91,7 +91,7 @@ class RadioPower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return self.states
 
 
-def request_energy_joules(
+def estimate_request_joules(
     compute: ComputePower, radio: RadioPower, compute_s: Any, sent_bytes: Any, sending_s: Any, received_bytes: Any = 0.0
 ) -> Any:
     """Device energy of one request, without promotion and tail.
@@ -102,7 +102,7 @@ def request_energy_joules(
     a few hundred bytes. Arguments and result are floats or arrays.
     """
     return (
-        compute.above_idle_joules(compute_s)
+        compute.compute_above_idle_joules(compute_s)
         + radio.slope_watts_per_byte_per_s * sent_bytes
         + radio.base_watts * sending_s
         + radio.radio_states.receive_slope_watts_per_byte_per_s * received_bytes

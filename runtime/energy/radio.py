@@ -50,7 +50,7 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(f"expected finite at_s, num_bytes >= 0 and duration_s >= 0, got {self}")
 
 
-def active_joules(power: RadioPower, transmission: Transmission) -> float:
+def compute_active_joules(power: RadioPower, transmission: Transmission) -> float:
     """The radio's energy while it transmits: slope * bytes + base * duration."""
     up = transmission.direction == "up"
     if up:
@@ -60,7 +60,7 @@ def active_joules(power: RadioPower, transmission: Transmission) -> float:
     return slope * transmission.num_bytes + power.base_watts * transmission.duration_s
 
 
-def waking(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
+def compute_wake_cost(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
     """The cost of a transmission `idle_s` after the last one: (seconds of promotion, marginal joules of promotion and tail).
 
     `idle_s` and the results are finite floats or arrays.
@@ -82,7 +82,7 @@ class Radio:
         """Reset to idle, as at the start of an episode."""
         self._free_at_s = IDLE_SINCE_EVER
 
-    def idle_s(self, at_s: float) -> float:
+    def measure_idle_s(self, at_s: float) -> float:
         """Time since the end of the last transmission; 0 during one, and for a radio without promotion and tail."""
         if self.power.radio_states.has_memory:
             return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S)
@@ -91,6 +91,6 @@ class Radio:
     def transmit(self, transmission: Transmission) -> float:
         """The marginal energy of a transmission in joules. Call in the order of the transmissions."""
         start_s = max(transmission.at_s, self._free_at_s)
-        promotion_s, joules = waking(self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S))
+        promotion_s, joules = compute_wake_cost(self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S))
         self._free_at_s = start_s + promotion_s + transmission.duration_s
-        return joules + active_joules(self.power, transmission)
+        return joules + compute_active_joules(self.power, transmission)

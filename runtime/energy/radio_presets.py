@@ -21,7 +21,7 @@ from drlctl.runtime.energy.model import RadioPower, RadioStates
 RadioName = Literal["3g", "5g-mmwave", "lte", "wifi"]
 
 
-def _radio(slope: float, receive_slope: float, base: float, promotion: tuple[float, float], tail: tuple[float, float]) -> RadioPower:
+def _make_radio(slope: float, receive_slope: float, base: float, promotion: tuple[float, float], tail: tuple[float, float]) -> RadioPower:
     """Parameters in milliwatts (per Mbit/s); promotion and tail in (milliseconds, milliwatts)."""
     per_byte = 1e-3 * 8 / 1e6
     return RadioPower(
@@ -38,9 +38,9 @@ def _radio(slope: float, receive_slope: float, base: float, promotion: tuple[flo
 
 
 RADIOS: dict[RadioName, RadioPower] = {
-    "3g": _radio(868.98, 122.12, 817.88, (582.1, 659.4), (8088.2 + 824.2, (8088.2 * 803.9 + 824.2 * 601.3) / (8088.2 + 824.2))),
-    "5g-mmwave": _radio(8.88, 1.73, 1288.04 + 5664 - 2926, (0.0, 0.0), (10500.0, 1092.0)),
-    "lte": _radio(438.39, 51.97, 1288.04, (260.1, 1210.7), (11576.0, 1060.0)),
-    "wifi": _radio(283.17, 137.01, 132.86, (79.1, 124.4), (238.1, 119.3)),
+    "3g": _make_radio(868.98, 122.12, 817.88, (582.1, 659.4), (8088.2 + 824.2, (8088.2 * 803.9 + 824.2 * 601.3) / (8088.2 + 824.2))),
+    "5g-mmwave": _make_radio(8.88, 1.73, 1288.04 + 5664 - 2926, (0.0, 0.0), (10500.0, 1092.0)),
+    "lte": _make_radio(438.39, 51.97, 1288.04, (260.1, 1210.7), (11576.0, 1060.0)),
+    "wifi": _make_radio(283.17, 137.01, 132.86, (79.1, 124.4), (238.1, 119.3)),
 }
 """Name -> parameters, for `radio = "lte"` in a topology."""

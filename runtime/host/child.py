@@ -41,7 +41,7 @@ if hasattr(os, "register_at_fork"):
 
 
 @contextlib.contextmanager
-def _interrupt_deferred() -> Iterator[None]:
+def _defer_interrupt() -> Iterator[None]:
     """Handle a SIGINT that arrives in the block only at its end. Python handles signals only in the main thread."""
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
@@ -87,7 +87,7 @@ class Process:
         self._errors_from = self._errors.seek(0, os.SEEK_END)
         environment = {**os.environ, **dict.fromkeys(THREAD_VARIABLES, "1")}
         with contextlib.ExitStack() as undo:
-            with _interrupt_deferred():  # or else nobody would stop a child that Ctrl-C meets half-started
+            with _defer_interrupt():  # or else nobody would stop a child that Ctrl-C meets half-started
                 self._popen = subprocess.Popen(
                     self._argv,
                     stdin=subprocess.PIPE,
@@ -121,7 +121,7 @@ class Process:
     @property
     def exit_reason(self) -> str:
         """Exit code or signal of the ended process."""
-        return _exit_reason(self._popen.returncode)
+        return _describe_exit(self._popen.returncode)
 
     def check(self) -> None:
         """Raise SystemFailure if the process has ended, with its error output. A killed process cannot explain its end there."""
@@ -180,7 +180,7 @@ class Process:
         line = self._popen.stdout.readline()
         if not line:
             self._popen.wait()
-            ended = f"{self.name} ended {_exit_reason(self._popen.returncode)} before it was ready"
+            ended = f"{self.name} ended {_describe_exit(self._popen.returncode)} before it was ready"
             raise SystemFailure(f"{ended}: {self.errors() or NO_OUTPUT}")
         ready = json.loads(line)
         if not (isinstance(ready, dict) and ready.get("ready")):
@@ -196,7 +196,7 @@ def _open_log(path: Path) -> IO[bytes]:
     return path.open("a+b")
 
 
-def _exit_reason(returncode: int) -> str:
+def _describe_exit(returncode: int) -> str:
     """Exit code or signal of a process. Signals have negative return codes."""
     if returncode >= 0:
         return f"with exit code {returncode}"

@@ -24,7 +24,7 @@ class SmoothedDurations:
         known_s = self._seconds.get(key, took_s)
         self._seconds[key] = known_s + SMOOTHING * (took_s - known_s)
 
-    def expected_s(self, key: Hashable, default_s: float) -> float:
+    def estimate_s(self, key: Hashable, default_s: float) -> float:
         """The smoothed duration; `default_s` for a new job."""
         return self._seconds.get(key, default_s)
 
@@ -42,12 +42,12 @@ class ShortestDurations:
     def add(self, key: Hashable, took_s: float, again: Callable[[], float] | None = None) -> float:
         """Add a duration, and return the shortest so far. `again` repeats the job and returns its duration. It is used for new jobs."""
         if again is not None and key not in self._seconds:
-            took_s = min(took_s, least_s(again))
+            took_s = min(took_s, measure_least_s(again))
         self._seconds[key] = least = min(took_s, self._seconds.get(key, took_s))
         return least
 
 
-def least_s(again: Callable[[], float]) -> float:
+def measure_least_s(again: Callable[[], float]) -> float:
     """The shortest duration of up to WARM_TIMES runs. Stops after WARM_S in total, but not before the first run."""
     least = math.inf
     spent_s = 0.0
@@ -81,7 +81,7 @@ class BusyTime:
             if not self._num_inside:
                 self._earlier_s += time.perf_counter() - self._since_s
 
-    def total_s(self) -> float:
+    def measure_total_s(self) -> float:
         """The busy time so far, including a block that is still running."""
         with self._lock:
             return self._earlier_s + (time.perf_counter() - self._since_s if self._num_inside else 0.0)

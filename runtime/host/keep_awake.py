@@ -17,7 +17,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from drlctl.runtime.host.limits import SYSTEM, processor_limit
+from drlctl.runtime.host.limits import SYSTEM, read_processor_limit
 
 NOTICE = "idle-priority processes keep the processors busy, so that the hypervisor does not take them away"
 STOP_S = 5.0
@@ -25,7 +25,7 @@ SPINNER = Path(__file__).with_name("spin.py")
 
 
 @contextlib.contextmanager
-def kept_awake(wanted: bool | None = None) -> Iterator[bool]:
+def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
     """Keep the processors busy during the block. Yields whether they are.
 
     With `wanted` None, `should_keep_awake` decides. Does nothing on systems without the scheduling class SCHED_IDLE.
@@ -35,7 +35,7 @@ def kept_awake(wanted: bool | None = None) -> Iterator[bool]:
         return
     with contextlib.ExitStack() as stack:
         for processor in sorted(os.sched_getaffinity(0)):
-            stack.enter_context(_spinning(processor))
+            stack.enter_context(_run_spinner(processor))
         yield True
 
 
@@ -45,11 +45,11 @@ def should_keep_awake(system: Path = SYSTEM) -> bool:
         flags = (system / "proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:
         return False
-    return " hypervisor" in flags and math.isinf(processor_limit(system))
+    return " hypervisor" in flags and math.isinf(read_processor_limit(system))
 
 
 @contextlib.contextmanager
-def _spinning(processor: int) -> Iterator[None]:
+def _run_spinner(processor: int) -> Iterator[None]:
     # its own process group, so that Ctrl-C does not stop it; the same session, because some schedulers divide time by session
     with subprocess.Popen([sys.executable, "-I", "-S", str(SPINNER), str(processor)], stdin=subprocess.DEVNULL, process_group=0) as spinner:
         try:

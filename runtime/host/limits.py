@@ -19,32 +19,32 @@ OPEN_FILES = 8192
 """The limit of open files that a process asks for. The systemd units set the same one. macOS allows 10,240."""
 
 
-def usable_processors() -> float:
+def count_usable_processors() -> float:
     """Number of processors whose time this process may use."""
     if hasattr(os, "sched_getaffinity"):
         processors = len(os.sched_getaffinity(0))
     else:
         processors = os.cpu_count() or 1
-    return min(float(processors), processor_limit())
+    return min(float(processors), read_processor_limit())
 
 
-def usable_cores() -> int:
+def count_usable_cores() -> int:
     """Number of cores that this process can keep busy at the same time; at least 1."""
-    return max(1, round(usable_processors()))
+    return max(1, round(count_usable_processors()))
 
 
 def describe_processor(system: Path = SYSTEM) -> str:
     """Name of the board or processor, and the cores that this process may use: `Raspberry Pi 4 Model B, 4 cores`."""
     text = _read(system / "proc/cpuinfo")
     names = re.findall(r"^(?:model name|Model)\s*: *(.+)$", text, re.MULTILINE)  # the board comes last
-    cores = usable_processors()
+    cores = count_usable_processors()
     return f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"
 
 
-def processor_limit(system: Path = SYSTEM) -> float:
+def read_processor_limit(system: Path = SYSTEM) -> float:
     """Number of processors whose time the group of this process may use; infinite without a quota."""
     shares = [math.inf]
-    for group in _groups("cpu", system):
+    for group in _list_groups("cpu", system):
         quota, _, period = _read(group / "cpu.max").partition(" ")
         quota = quota or _read(group / "cpu.cfs_quota_us")
         period = period or _read(group / "cpu.cfs_period_us")
@@ -53,9 +53,9 @@ def processor_limit(system: Path = SYSTEM) -> float:
     return min(shares)
 
 
-def memory_limit_bytes(system: Path = SYSTEM) -> float:
+def read_memory_limit_bytes(system: Path = SYSTEM) -> float:
     """Most memory that the group may use; infinite, or more than the machine has, without a limit."""
-    limits = [_read(group / name) for group in _groups("memory", system) for name in ("memory.max", "memory.limit_in_bytes")]
+    limits = [_read(group / name) for group in _list_groups("memory", system) for name in ("memory.max", "memory.limit_in_bytes")]
     return min([math.inf, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
@@ -75,7 +75,7 @@ def return_free_memory() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def _groups(controller: str, system: Path) -> Iterator[Path]:
+def _list_groups(controller: str, system: Path) -> Iterator[Path]:
     """Folders of the groups that limit this process, each before its parents.
 
     A container may not see the folder of its own group. The limit is then in the topmost folder.

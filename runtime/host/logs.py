@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from drlctl.runtime.text import printable, printable_block
+from drlctl.runtime.text import make_printable, make_printable_block
 
 FORMAT_VARIABLE = "DRLCTL_LOG"
 """Environment variable that selects the format: `json`, or text for any other value. Child processes inherit it."""
@@ -38,7 +38,7 @@ def configure() -> None:
 
 
 def guard_plain_warnings() -> None:
-    """Make warnings `printable` in a process that does not call `configure`."""
+    """Make warnings printable in a process that does not call `configure`."""
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(TextLines("%(message)s"))
 
@@ -80,12 +80,12 @@ class TextLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The line, and an indented traceback if the record has one."""
-        return printable_block(super().format(record))
+        return make_printable_block(super().format(record))
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # the name is logging's
         """The line with its details."""
-        details = "".join(f" {name}={_shown(value)}" for name, value in getattr(record, "details", {}).items())
-        return printable(super().formatMessage(record) + details)
+        details = "".join(f" {name}={_format_value(value)}" for name, value in getattr(record, "details", {}).items())
+        return make_printable(super().formatMessage(record) + details)
 
 
 class JsonLines(logging.Formatter):
@@ -97,10 +97,10 @@ class JsonLines(logging.Formatter):
         line = {"at": at, "level": record.levelname.lower(), "logger": record.name, "text": record.getMessage()}
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
-        return printable(msgspec.json.encode(line | getattr(record, "details", {})).decode())
+        return make_printable(msgspec.json.encode(line | getattr(record, "details", {})).decode())
 
 
-def _shown(value: str | float) -> str:
+def _format_value(value: str | float) -> str:
     """A value as text: in quotes if it has blanks or line breaks, so that no value can look like another line."""
     text = f"{value:.4g}" if isinstance(value, float) else str(value)
     if text.isprintable() and " " not in text and text:

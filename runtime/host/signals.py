@@ -23,14 +23,14 @@ class Terminated(BaseException):
 
 
 @contextmanager
-def raising_on_signal() -> Iterator[None]:
+def raise_on_signal() -> Iterator[None]:
     """Let the first signal during the block raise KeyboardInterrupt or Terminated.  Only the main thread may enter it.
 
     A signal that the process ignores stays ignored, as SIGINT in a shell's background job.
     """
 
     def raise_once(number: int, _frame: FrameType | None) -> NoReturn:
-        _handle_with(_limit_closing)
+        _set_handler(_limit_closing)
         raise KeyboardInterrupt if number == signal.SIGINT else Terminated
 
     previous = {number: signal.getsignal(number) for number in STOP_SIGNALS}
@@ -44,28 +44,28 @@ def raising_on_signal() -> Iterator[None]:
 
 
 @contextmanager
-def stopping_on_signals(stop: Callable[[], None]) -> Iterator[None]:
+def stop_on_signals(stop: Callable[[], None]) -> Iterator[None]:
     """Call `stop` for each signal during the block, after which the process is closing.  Only the main thread may enter it.
 
     `stop` may interrupt that thread anywhere, also in `stop` itself, so it must take no lock.
     """
-    _handle_with(lambda *_: stop())
+    _set_handler(lambda *_: stop())
     try:
         yield
     finally:
-        _handle_with(_limit_closing)
+        _set_handler(_limit_closing)
 
 
 def _limit_closing(number: int, _frame: FrameType | None) -> None:
     def end(*_: object) -> None:
         os._exit(128 + number)
 
-    _handle_with(end)
+    _set_handler(end)
     if hasattr(signal, "setitimer"):  # Windows has none
         signal.signal(signal.SIGALRM, end)
         signal.setitimer(signal.ITIMER_REAL, CLOSING_S)
 
 
-def _handle_with(handler: Callable[[int, FrameType | None], None]) -> None:
+def _set_handler(handler: Callable[[int, FrameType | None], None]) -> None:
     for number in STOP_SIGNALS:
         signal.signal(number, handler)

@@ -23,10 +23,10 @@ class StealMeter:
 
     def fraction(self) -> float | None:
         """Share of steal time in all processor time; None if it cannot be measured."""
-        return stolen_fraction(self._before, psutil.cpu_times())
+        return compute_stolen_fraction(self._before, psutil.cpu_times())
 
 
-def stolen_fraction(before: Any, after: Any) -> float | None:
+def compute_stolen_fraction(before: Any, after: Any) -> float | None:
     """Share of steal time between two readings of psutil.cpu_times; None if it is not reported, or they are too close together."""
     if not hasattr(after, "steal"):
         return None

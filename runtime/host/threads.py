@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from drlctl.runtime.host.limits import usable_cores
+from drlctl.runtime.host.limits import count_usable_cores
 
 Item = TypeVar("Item")
 Answer = TypeVar("Answer")
@@ -17,5 +17,5 @@ def map_in_threads(function: Callable[[Item], Answer], items: Iterable[Item]) ->
 
     This is faster than a loop for functions that release Python's lock for most of their time: ONNX Runtime, and Pillow's codecs.
     """
-    with ThreadPoolExecutor(usable_cores()) as pool:
+    with ThreadPoolExecutor(count_usable_cores()) as pool:
         return list(pool.map(function, items))

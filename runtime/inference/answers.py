@@ -48,20 +48,20 @@ def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndar
     return info.varying or [tensor.shape for tensor in outputs] == [spec.shape for spec in expected]
 
 
-def class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
+def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
     """The probability of each class or label, float64 [C].  None for another kind of answer, and for a batch of several inputs."""
     if manifest.answer not in (CLASS, LABELS) or not manifest.classes:
         return None
     scores = outputs[manifest.reading.outputs[0]]
     if scores.size != (1 if manifest.reading.is_binary else len(manifest.classes)):
         return None
-    return manifest.reading.probabilities(scores.reshape(-1), manifest.answer)
+    return manifest.reading.to_probabilities(scores.reshape(-1), manifest.answer)
 
 
-def best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
+def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
     """The most likely class of a classifier, and its probability.  None for other answers, also multi-label ones, and for a batch."""
     if manifest.answer == CLASS:
-        probabilities = class_probabilities(manifest, outputs)
+        probabilities = read_class_probabilities(manifest, outputs)
     else:
         probabilities = None
     if probabilities is None:

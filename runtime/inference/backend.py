@@ -27,7 +27,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.inference.backend_client import BackendConnection, BackendError
-from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
+from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.providers import BACKEND, BackendConfig
 from drlctl.runtime.inference.sessions import Feed, ProviderSession
 
@@ -157,7 +157,7 @@ class BackendSession:
 
     def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
         """Raise BackendError if the outputs are wrong. That input becomes the probe, which the server must pass to be used again."""
-        difference = difference_of(outputs, probe.outputs)
+        difference = measure_deviation(outputs, probe.outputs)
         if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
             self._probe = probe
             raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
@@ -168,7 +168,7 @@ class BackendSession:
         floats = {name: tensor for name, tensor in probe.feed.items() if tensor.dtype.kind == "f"}
         moved = {name: np.asarray(tensor * rng.normal(1, ROUNDING, tensor.shape), tensor.dtype) for name, tensor in floats.items()}
         other = self._compute_reference({**probe.feed, **moved})
-        return other is not None and difference_of(other.outputs, probe.outputs).relative <= TOLERANCE
+        return other is not None and measure_deviation(other.outputs, probe.outputs).relative <= TOLERANCE
 
     def _fall_back(self, error: BackendError) -> None:
         reason = f"the server at {self._url} is not used, because {error}"

@@ -8,8 +8,8 @@ from timeit import timeit
 
 import numpy as np
 
-from drlctl.runtime.inference.batching import BatchingConfig, fixed_fraction
-from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.batching import BatchingConfig, fit_fixed_fraction
+from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.messages import Tier
 
 ROUNDS = 5
@@ -17,7 +17,7 @@ LONG_S = 2.0
 """Time after which no further round begins, once two rounds are complete."""
 
 
-def fixed_fractions(engine: Engine, batching: BatchingConfig, tier: Tier = "edge") -> dict[str, float]:
+def find_fixed_fractions(engine: Engine, batching: BatchingConfig, tier: Tier = "edge") -> dict[str, float]:
     """Variant -> `fixed_fraction`, as configured or measured on the whole model; empty if the node forms no batches."""
     variants = engine.manifest.variants
     if batching.max_batch == 1:
@@ -34,11 +34,11 @@ def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int, tier: T
     """
     sizes = sorted({min(1 << power, max_batch) for power in range(max_batch.bit_length() + 1)})
     rng = np.random.default_rng(0)
-    rows = [random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
-    run_whole = partial(engine.run_batch, variant, *engine.manifest.largest_segment(tier))
+    rows = [make_random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
+    run_whole = partial(engine.run_batch, variant, *engine.manifest.find_largest_segment(tier))
     rounds = list[list[float]]()
     began_s = time.perf_counter()
     while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):
         rounds.append([timeit(partial(run_whole, rows[:size]), number=1) for size in sizes])
     fastest_s = np.array(rounds[1:]).min(axis=0)  # the first round creates the session and warms it up
-    return fixed_fraction(np.interp(np.arange(1, max_batch + 1), sizes, fastest_s).tolist())
+    return fit_fixed_fraction(np.interp(np.arange(1, max_batch + 1), sizes, fastest_s).tolist())

@@ -47,7 +47,7 @@ BatchSeconds = Callable[[Segment, int], float]
 """Expected seconds for a batch of n jobs that need this segment. Must not decrease with n."""
 
 
-def affine_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> float:
+def estimate_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> float:
     """Seconds for a batch of `num_rows`, if one row takes `alone_s`.
 
     alone_s * (f + (1 - f) * n), so batching increases throughput at most 1 / (1 - f) times.
@@ -56,8 +56,8 @@ def affine_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> floa
     return alone_s * (fixed_fraction + (1.0 - fixed_fraction) * num_rows)
 
 
-def fixed_fraction(seconds: Sequence[float]) -> float:
-    """The share f of `affine_batch_s` that fits measured durations best. seconds[i] is the duration of a batch of i + 1 rows.
+def fit_fixed_fraction(seconds: Sequence[float]) -> float:
+    """The share f of `estimate_batch_s` that fits measured durations best. seconds[i] is the duration of a batch of i + 1 rows.
 
     Least squares in units of the first, which is assumed to be exact: s_n / s_1 - n = f (1 - n). Limited to 0..1.
     Raises ValueError for fewer than two measurements, or one that is not positive.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.artifacts.reading import Reading, sigmoid, softmax
-from drlctl.runtime.errors import InvalidTensor, unknown_name
+from drlctl.runtime.errors import InvalidTensor, describe_unknown_name
 
 MIN_IOU = 0.5
 """Smallest IoU of a found object with the expected one.
@@ -68,7 +68,7 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *,
     `outputs`: all outputs of the model.  Raises InvalidTensor if they do not have the layout of `reading`.
     """
     if reading.boxes not in LAYOUTS:
-        raise InvalidTensor(unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS)))
+        raise InvalidTensor(describe_unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS)))
     layout = LAYOUTS[reading.boxes]
     try:
         found = layout.read(size, *(outputs[index] for index in reading.outputs))
@@ -95,7 +95,7 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     expected = expected[expected[:, 5] > 0]
     if not len(found) or not len(expected):
         return float(len(found) == len(expected))
-    overlaps = _overlaps(found, expected)
+    overlaps = _compute_overlaps(found, expected)
     num_matched = 0
     for row in overlaps:
         if row.max() >= MIN_IOU:
@@ -111,11 +111,11 @@ def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
         best = found[:1]
         rest = found[1:]
         kept.append(best.copy())  # a view would keep all remaining rows in memory
-        found = rest[_overlaps(best, rest)[0] <= max_overlap]
+        found = rest[_compute_overlaps(best, rest)[0] <= max_overlap]
     return np.vstack(kept)
 
 
-def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
+def _compute_overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     """IoU of objects [N, 6] and [M, 6], and 0 for those of different classes: [N, M]."""
     sides = np.minimum(some[:, None, 2:4], others[None, :, 2:4]) - np.maximum(some[:, None, :2], others[None, :, :2])
     shared = np.clip(sides, 0, None).prod(axis=2)
@@ -129,29 +129,29 @@ def _overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
 # Layouts
 
 
-def _yolov8(size: Size, output: np.ndarray) -> _Candidates:
-    return _yolov8_rows(size, _table(output).T)
+def _read_yolov8(size: Size, output: np.ndarray) -> _Candidates:
+    return _read_yolov8_rows(size, _as_table(output).T)
 
 
-def _yolov8_rows(size: Size, output: np.ndarray) -> _Candidates:
-    rows = _table(output)
-    return _Candidates(_corners(rows[:, :4]), _checked(rows[:, 4:]))
+def _read_yolov8_rows(size: Size, output: np.ndarray) -> _Candidates:
+    rows = _as_table(output)
+    return _Candidates(_to_corners(rows[:, :4]), _check_range(rows[:, 4:]))
 
 
-def _yolov5(size: Size, output: np.ndarray) -> _Candidates:
-    rows = _table(output)
-    return _Candidates(_corners(rows[:, :4]), _checked(rows[:, 4:5]) * _checked(rows[:, 5:]))
+def _read_yolov5(size: Size, output: np.ndarray) -> _Candidates:
+    rows = _as_table(output)
+    return _Candidates(_to_corners(rows[:, :4]), _check_range(rows[:, 4:5]) * _check_range(rows[:, 5:]))
 
 
-def _yolox(size: Size, output: np.ndarray) -> _Candidates:
+def _read_yolox(size: Size, output: np.ndarray) -> _Candidates:
     """Centres are relative to their cell, and sizes are logarithms.  Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1."""
-    rows = _table(output)
-    cells = yolo_cells(size)
+    rows = _as_table(output)
+    cells = list_yolo_cells(size)
     strides = cells[:, 2:]
-    return _yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
+    return _read_yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
 
 
-def _yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
+def _read_yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
     """Source: `Detect` in YOLOv7's models/yolo.py, after its sigmoid."""
     tables = []
     for grid, stride, anchors in zip(grids, STRIDES, ANCHORS, strict=True):
@@ -163,69 +163,69 @@ def _yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
         rows[..., :2] = (2 * rows[..., :2] - 0.5 + cells) * stride
         rows[..., 2:4] = (2 * rows[..., 2:4]) ** 2 * anchors[:, None, None]
         tables.append(rows.reshape(-1, rows.shape[-1]))
-    return _yolov5(size, np.vstack(tables))
+    return _read_yolov5(size, np.vstack(tables))
 
 
-def _yolo_nas(size: Size, output: np.ndarray) -> np.ndarray:
-    found = _rows(size, _table(output)[:, 1:])
+def _read_yolo_nas(size: Size, output: np.ndarray) -> np.ndarray:
+    found = _read_rows(size, _as_table(output)[:, 1:])
     return found[found[:, 4] >= 0]
 
 
-def _rows(size: Size, output: np.ndarray) -> np.ndarray:
-    x1, y1, x2, y2, confidences, classes = _table(output).T
-    return np.column_stack([x1, y1, x2, y2, classes, _checked(confidences, UNUSED_ROW)])
+def _read_rows(size: Size, output: np.ndarray) -> np.ndarray:
+    x1, y1, x2, y2, confidences, classes = _as_table(output).T
+    return np.column_stack([x1, y1, x2, y2, classes, _check_range(confidences, UNUSED_ROW)])
 
 
-def _detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
-    return _Candidates(_in_pixels(_corners(_table(boxes)), size), softmax(_table(logits))[:, :-1])
+def _read_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
+    return _Candidates(_to_pixels(_to_corners(_as_table(boxes)), size), softmax(_as_table(logits))[:, :-1])
 
 
-def _rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
-    return _Candidates(_in_pixels(_corners(_table(boxes)), size), sigmoid(_table(logits)))
+def _read_rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
+    return _Candidates(_to_pixels(_to_corners(_as_table(boxes)), size), sigmoid(_as_table(logits)))
 
 
-def _ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
-    probabilities = _checked(_table(scores)).copy()
+def _read_ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
+    probabilities = _check_range(_as_table(scores)).copy()
     probabilities[:, 0] = 0
-    return _Candidates(_in_pixels(_table(boxes), size), probabilities)
+    return _Candidates(_to_pixels(_as_table(boxes), size), probabilities)
 
 
-def _tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
-    return _torchvision(size, _in_pixels(_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores)
+def _read_tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+    return _read_torchvision(size, _to_pixels(_as_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores)
 
 
-def _torchvision(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
-    x1, y1, x2, y2 = _table(boxes).T
-    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _checked(scores.reshape(-1), UNUSED_ROW)])
+def _read_torchvision(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+    x1, y1, x2, y2 = _as_table(boxes).T
+    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _check_range(scores.reshape(-1), UNUSED_ROW)])
 
 
-def yolo_cells(size: Size) -> np.ndarray:
+def list_yolo_cells(size: Size) -> np.ndarray:
     """Column, row and stride of each cell of YOLO's three grids: [N, 3]."""
     grids = [np.mgrid[: size[0] // stride, : size[1] // stride].reshape(2, -1) for stride in STRIDES]
     return np.vstack([np.column_stack([x, y, np.full(len(x), stride)]) for (y, x), stride in zip(grids, STRIDES, strict=True)])
 
 
-def _table(tensor: np.ndarray) -> np.ndarray:
+def _as_table(tensor: np.ndarray) -> np.ndarray:
     """[1, A, B] or [A, B] -> [A, B]"""
     if tensor.ndim < 2:
         raise ValueError("expected a table")
     return tensor.reshape(tensor.shape[-2:]).astype(np.float32, copy=False)
 
 
-def _checked(probabilities: np.ndarray, lowest: float = -0.1) -> np.ndarray:
+def _check_range(probabilities: np.ndarray, lowest: float = -0.1) -> np.ndarray:
     """Raises ValueError for values that are clearly no probabilities, such as logits.  Quantised ones can be a little off."""
     if probabilities.max(initial=0) > 1.1 or probabilities.min(initial=0) < lowest:
         raise ValueError("expected probabilities")
     return probabilities
 
 
-def _corners(boxes: np.ndarray) -> np.ndarray:
+def _to_corners(boxes: np.ndarray) -> np.ndarray:
     """Centre and size [N, 4] -> x1, y1, x2, y2."""
     x, y, width, height = boxes.T
     return np.column_stack([x - width / 2, y - height / 2, x + width / 2, y + height / 2])
 
 
-def _in_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
+def _to_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
     height, width = size
     return corners * [width, height, width, height]
 
@@ -233,26 +233,28 @@ def _in_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
 _DETR_OUTPUTS = (("logits", "pred_logits", "labels"), ("pred_boxes", "boxes", "dets"))
 
 LAYOUTS = {
-    "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _yolov8, True, (-2, 4)),
-    "yolov8-rows": Layout("[1, N, 4 + K] with the same values", (), _yolov8_rows, True, (-1, 4)),
+    "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _read_yolov8, True, (-2, 4)),
+    "yolov8-rows": Layout("[1, N, 4 + K] with the same values", (), _read_yolov8_rows, True, (-1, 4)),
     "yolov5": Layout(
-        "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _yolov5, True, (-1, 5)
+        "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _read_yolov5, True, (-1, 5)
     ),
-    "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _yolox, True, (-1, 5)),
-    "yolov7": Layout("three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first", (), _yolov7, True, num_unnamed=3),
-    "yolo-nas": Layout("[N, 7]: number of the picture, corners in pixels, probability and class", (), _yolo_nas, False),
-    "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _rows, False),
-    "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _detr, False, (-1, 1)),
-    "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _rt_detr, False, (-1, 0)),
+    "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _read_yolox, True, (-1, 5)),
+    "yolov7": Layout("three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first", (), _read_yolov7, True, num_unnamed=3),
+    "yolo-nas": Layout("[N, 7]: number of the picture, corners in pixels, probability and class", (), _read_yolo_nas, False),
+    "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _read_rows, False),
+    "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_detr, False, (-1, 1)),
+    "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_rt_detr, False, (-1, 0)),
     "ssd": Layout(
-        "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _ssd, True, (-1, 0)
+        "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _read_ssd, True, (-1, 0)
     ),
     "tensorflow": Layout(
         "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
         (("detection_boxes",), ("detection_classes",), ("detection_scores",)),
-        _tensorflow,
+        _read_tensorflow,
         False,
     ),
-    "torchvision": Layout("boxes [N, 4] in pixels, labels [N] and scores [N]", (("boxes",), ("labels",), ("scores",)), _torchvision, False),
+    "torchvision": Layout(
+        "boxes [N, 4] in pixels, labels [N] and scores [N]", (("boxes",), ("labels",), ("scores",)), _read_torchvision, False
+    ),
 }
 """Layouts by name.  Four give boxes as shares of the input's size: detr and rt-detr as centre and size, ssd and tensorflow as corners."""

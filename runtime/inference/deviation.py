@@ -28,19 +28,19 @@ class Deviation(NamedTuple):
     """Why there is no answer."""
 
 
-def largest(differences: Sequence[Deviation]) -> Deviation:
+def combine_deviations(differences: Sequence[Deviation]) -> Deviation:
     """The largest relative and absolute difference, and an error if there is one."""
     return Deviation(*map(max, zip(Deviation(), *differences, strict=True)))
 
 
-def difference_of(found: Tensors, expected: Tensors) -> Deviation:
+def measure_deviation(found: Tensors, expected: Tensors) -> Deviation:
     """The largest differences between two answers.  NaN and infinity must be at the same places."""
     if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
         return Deviation(math.inf, math.inf)
-    return largest([_difference(one, other) for one, other in zip(found, expected, strict=True)])
+    return combine_deviations([_compare_tensors(one, other) for one, other in zip(found, expected, strict=True)])
 
 
-def _difference(found: np.ndarray, expected: np.ndarray) -> Deviation:
+def _compare_tensors(found: np.ndarray, expected: np.ndarray) -> Deviation:
     if np.array_equal(found, expected, equal_nan=found.dtype.kind == "f"):
         return Deviation()
     if found.dtype == object:  # texts

@@ -26,7 +26,7 @@ NEVER = 0.0
 """Threshold of an exit that is never taken, because entropies are not negative."""
 
 
-def normalised_entropy(logits: np.ndarray) -> np.ndarray:
+def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
     """Logits [..., C], C >= 2, finite -> entropy of their softmax divided by ln C, float64 [...] in [0, 1]."""
     shifted = np.asarray(logits, dtype=np.float64)
     shifted = shifted - shifted.max(axis=-1, keepdims=True)
@@ -64,14 +64,14 @@ def calibrate_thresholds(
         return ()
     fewest_correct = int(correct[-1].sum()) - int(max_accuracy_loss * num_examples + 1e-9)
     best: tuple[float, int, tuple[float, ...]] = (np.inf, 0, ())
-    for outer in product(*_candidates(entropies[:-2])):
-        found = _best_inner(entropies, correct, costs, outer, fewest_correct)
+    for outer in product(*_list_candidates(entropies[:-2])):
+        found = _find_best_inner(entropies, correct, costs, outer, fewest_correct)
         if found is not None and found[:2] < best[:2]:
             best = found
     return tuple(float(threshold) for threshold in best[2])
 
 
-def _best_inner(
+def _find_best_inner(
     entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, outer: Sequence[float], fewest_correct: int
 ) -> tuple[float, int, tuple[float, ...]] | None:
     """(total cost, -number correct, thresholds) with the best threshold of the last early exit, for fixed thresholds before it.
@@ -84,7 +84,7 @@ def _best_inner(
     staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
-    counts, thresholds = _thresholds(entropies[-2, order])
+    counts, thresholds = _list_thresholds(entropies[-2, order])
     num_correct = correct[taken[left], left].sum() + correct[-1, staying].sum() + gains[counts]
     totals = costs[taken[left]].sum() + costs[-1] * len(staying) + counts * (costs[-2] - costs[-1])
     allowed = np.flatnonzero(num_correct >= fewest_correct)
@@ -94,7 +94,7 @@ def _best_inner(
     return float(totals[index]), -int(num_correct[index]), (*outer, float(thresholds[index]))
 
 
-def _thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _list_thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Entropies in increasing order -> (number of examples that stop, threshold) for all possible numbers from none to all."""
     if not len(ranked):
         return np.array([0]), np.array([NEVER])
@@ -104,10 +104,10 @@ def _thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return counts, thresholds[counts]
 
 
-def _candidates(entropies: np.ndarray) -> list[np.ndarray]:
+def _list_candidates(entropies: np.ndarray) -> list[np.ndarray]:
     """Thresholds to try at each outer exit: all different ones, or as many quantiles as MAX_CASES allows."""
     num_outer, num_examples = entropies.shape
-    tried = [_thresholds(np.sort(row))[1] for row in entropies]
+    tried = [_list_thresholds(np.sort(row))[1] for row in entropies]
     most = max(2, int((MAX_CASES / num_examples) ** (1 / max(1, num_outer))))
     spaced = [np.linspace(0, len(row) - 1, min(len(row), most)).round().astype(np.int64) for row in tried]
     return [row[index] for row, index in zip(tried, spaced, strict=True)]
@@ -162,17 +162,18 @@ def run_segment(
         end = manifest.exit_ends[candidate]
         if position < end:
             current = engine.run(variant, position, end, None, current)
-            spent_s += manifest.reference_s(variant, position, end, None)
+            spent_s += manifest.sum_reference_s(variant, position, end, None)
         (logits,) = engine.run(variant, end, end, candidate, current)
-        spent_s += manifest.reference_s(variant, end, end, candidate)
+        spent_s += manifest.sum_reference_s(variant, end, end, candidate)
         position = end
         is_batch = logits.ndim > 0 and len(logits) > manifest.variants[variant].outputs[candidate][0].shape[0]
         if (
             not is_batch
-            and normalised_entropy(manifest.reading.logits(logits.reshape(-1))) < manifest.variants[variant].exit_thresholds[candidate]
+            and compute_normalised_entropy(manifest.reading.to_logits(logits.reshape(-1)))
+            < manifest.variants[variant].exit_thresholds[candidate]
         ):
             return SegmentOutput(tensors=[logits], exit=candidate, reference_s=spent_s)
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)
-        spent_s += manifest.reference_s(variant, position, stop, exit)
+        spent_s += manifest.sum_reference_s(variant, position, stop, exit)
     return SegmentOutput(tensors=current, exit=exit, reference_s=spent_s, unsure=logits)

@@ -2,7 +2,7 @@
 
 Sessions are created when they are first needed, from files that match the manifest's hashes, and then kept. All
 threads share them. A session takes time to load, and has a copy of all weights but those of convolutions. So most segments run as a
-chain of their stages' sessions (`VariantInfo.sessions`).
+chain of their stages' sessions (`VariantInfo.list_sessions`).
 
 A session has a fixed number of threads, and one with several is slower while the other cores are busy. So an engine computes with one
 thread, and may have a twin with several for requests that are alone. Measured with MobileNetV2 on two cores: two threads need 0.6 of
@@ -26,19 +26,19 @@ from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
-from drlctl.runtime.artifacts.examples import random_tensor
-from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, read_stored, segment_key
+from drlctl.runtime.artifacts.examples import draw_tensor
+from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, name_segment, read_stored
 from drlctl.runtime.artifacts.tensor_types import to_message
-from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, describe_unknown_name
 from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, with_cpu
+from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 if TYPE_CHECKING:  # so that a change of the store does not change the key of a built model
     from drlctl.runtime.artifacts.store import StoredModel
@@ -62,7 +62,7 @@ class Engine:
 
     `providers` are ONNX Runtime's execution providers in the order in which they are tried (runtime/inference/providers.py). With an
     empty order, those of this host are measured on each variant, and the fastest is the first.
-    `max_threads`: with more than 1, loading a segment also loads it in the twin that `threaded` returns.
+    `max_threads`: with more than 1, loading a segment also loads it in the twin that `get_threaded` returns.
     `backend`: may name a server for this model, which then computes the full variant's uncut requests.
     Raises UnknownModel for a folder without a model, InvalidConfig for unknown providers.
     """
@@ -79,7 +79,7 @@ class Engine:
             self._backend_config = None
             self._refusal = "a backend cannot compute a combined task; give --backend MODEL=URL for the other models only"
         self.backend: BackendSession | None = None
-        self._providers = dict.fromkeys(self.manifest.variants, with_cpu(providers)) if providers else {}
+        self._providers = dict.fromkeys(self.manifest.variants, append_cpu(providers)) if providers else {}
         self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
         self._sessions: WeakValueDictionary[tuple[str, SegmentFile], _Runner] = WeakValueDictionary()
@@ -90,17 +90,17 @@ class Engine:
             self._twin.num_threads = max_threads
             self._twin._weights = self._weights
 
-    def threaded(self, variant: str) -> Engine | None:
+    def get_threaded(self, variant: str) -> Engine | None:
         """The engine that computes a loaded variant with several threads; None if the variant is too quick, or is not on the CPU."""
         if self._twin is None or self._providers.get(variant, ())[:1] != (CPU,):
             return None
         if self._backend_config is not None and variant == self.manifest.full_variant:
             return None
-        if sum(self._info(variant).stage_reference_s) >= THREADED_FROM_S:
+        if sum(self._get_info(variant).stage_reference_s) >= THREADED_FROM_S:
             return self._twin
         return None
 
-    def providers(self) -> dict[str, tuple[str, ...]]:
+    def list_providers(self) -> dict[str, tuple[str, ...]]:
         """Variant -> the execution providers that compute its loaded segments."""
         used: dict[str, set[str]] = {}
         for (variant, *_), runner in self._sessions.copy().items():
@@ -130,8 +130,8 @@ class Engine:
         Raises UnknownModel.
         """
         for name in self.manifest.variants if variant is None else [variant]:
-            early_exit = bool(self._info(name).exit_thresholds)
-            for segment in self.manifest.segments(tier, early_exit=early_exit):
+            early_exit = bool(self._get_info(name).exit_thresholds)
+            for segment in self.manifest.list_segments(tier, early_exit=early_exit):
                 self.load(name, *segment)
         with self._loading:
             self._weights.clear()  # the sessions have copies
@@ -139,8 +139,8 @@ class Engine:
 
     def load(self, variant: str, start: int, stop: int, exit: int | None) -> None:
         """Load one segment. Raises UnknownModel, for example MissingFile for a file that cannot be read."""
-        self._runner(variant, start, stop, exit)
-        if (twin := self.threaded(variant)) is not None:
+        self._get_runner(variant, start, stop, exit)
+        if (twin := self.get_threaded(variant)) is not None:
             twin.load(variant, start, stop, exit)
 
     def run(self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -150,9 +150,9 @@ class Engine:
         Raises InvalidTensor for tensors that the segment does not take; UnknownModel if the segment does not exist or its file does
         not match the manifest.  Only a user's network takes NaN and infinity, which can stand for missing values.
         """
-        return self._runner(variant, start, stop, exit).run(tensors)
+        return self._get_runner(variant, start, stop, exit).run(tensors)
 
-    def tensors_at_cuts(self, variant: str, inputs: Sequence[np.ndarray], last: int | None = None) -> list[list[np.ndarray]]:
+    def run_to_cuts(self, variant: str, inputs: Sequence[np.ndarray], last: int | None = None) -> list[list[np.ndarray]]:
         """The tensors of one request at each cut from 0 to `last` (default: all).  Raises like `run`."""
         cuts = [list(inputs)]
         for stage in range(self.manifest.num_stages if last is None else last):
@@ -166,9 +166,9 @@ class Engine:
 
         Segments with a fixed batch size compute them one after another. Raises like `run`, for all requests if one is invalid.
         """
-        return self._runner(variant, start, stop, exit).run_batch(rows)
+        return self._get_runner(variant, start, stop, exit).run_batch(rows)
 
-    def _runner(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
+    def _get_runner(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
         runner = self._runners.get((variant, start, stop, exit))
         if runner is not None:
             return runner
@@ -179,33 +179,33 @@ class Engine:
             return self._runners[key]
 
     def _load(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
-        info = self._info(variant)
-        parts = info.sessions(start, stop, exit)
+        info = self._get_info(variant)
+        parts = info.list_sessions(start, stop, exit)
         if len(parts) == 1:
-            return self._session(variant, start, stop, exit)
+            return self._get_session(variant, start, stop, exit)
         if len(parts) == self.manifest.num_stages:
             with suppress(MissingFile):  # the stages give the same answer
                 if (whole := self._load_whole(variant, exit)) is not None:
                     return whole
-        return _Chain([self._session(variant, *part) for part in parts])
+        return _Chain([self._get_session(variant, *part) for part in parts])
 
     def _load_whole(self, variant: str, exit: int | None) -> _Runner | None:
         """Load one session for all stages; None if it would run on the CPU and copy too many weights."""
-        info = self._info(variant)
+        info = self._get_info(variant)
         stop = self.manifest.num_stages
         if variant not in self._providers:
             self._providers[variant] = self._rank_providers(variant)
         if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
-            return self._session(variant, 0, stop, exit)
+            return self._get_session(variant, 0, stop, exit)
         if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
             return None
-        whole = self._session(variant, 0, stop, exit)
+        whole = self._get_session(variant, 0, stop, exit)
         if info.is_worth_a_session(0, stop, whole.shared_bytes):
             return whole
         return None
 
-    def _session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
-        segment = self._info(variant).segments.get(segment_key(start, stop, exit))
+    def _get_session(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner:
+        segment = self._get_info(variant).segments.get(name_segment(start, stop, exit))
         if segment is None:
             wanted = f"stages {start}..{stop}" + ("" if exit is None else f" and exit {exit}")
             raise UnknownModel(f"{self.manifest.model}/{variant} has no segment for {wanted}; exits end at {self.manifest.exit_ends}")
@@ -215,7 +215,7 @@ class Engine:
         return runner
 
     def _open(self, variant: str, start: int, segment: SegmentFile) -> _Runner:
-        graph = self._graph(variant, start, segment)
+        graph = self._read_graph(variant, start, segment)
         if variant not in self._providers:
             try:
                 self._providers[variant] = self._rank_providers(variant)
@@ -231,15 +231,15 @@ class Engine:
         return runner
 
     def _find_largest(self, variant: str, tier: Tier) -> SegmentFile:
-        return self._info(variant).segments[segment_key(*self.manifest.largest_segment(tier))]
+        return self._get_info(variant).segments[name_segment(*self.manifest.find_largest_segment(tier))]
 
     def _rank_providers(self, variant: str) -> tuple[str, ...]:
         """Rank the providers on the device's largest segment, which every tier can run. Raises MissingFile."""
-        return rank_providers(self._graph(variant, 0, self._find_largest(variant, "device")))
+        return rank_providers(self._read_graph(variant, 0, self._find_largest(variant, "device")))
 
-    def _graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
+    def _read_graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
         """A segment with its weights. Raises UnknownModel."""
-        info = self._info(variant)
+        info = self._get_info(variant)
         name = f"{self.manifest.model}/{variant}"
         weights = {}
         optimised = None
@@ -248,7 +248,7 @@ class Engine:
             if not values.keys() >= set(segment.weights):
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
-        example = partial(_trial_inputs, self.manifest, variant, start)
+        example = partial(_make_trial_inputs, self.manifest, variant, start)
         is_exact = not variant.endswith(("int8", "fp16"))
         return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads, optimised, is_exact)
 
@@ -264,9 +264,9 @@ class Engine:
             self._weights[variant] = _Weights(values, None if info.is_small else {})
         return self._weights[variant]
 
-    def _info(self, variant: str) -> VariantInfo:
+    def _get_info(self, variant: str) -> VariantInfo:
         if variant not in self.manifest.variants:
-            raise UnknownModel(unknown_name(f"variant of {self.manifest.model}", variant, sorted(self.manifest.variants)))
+            raise UnknownModel(describe_unknown_name(f"variant of {self.manifest.model}", variant, sorted(self.manifest.variants)))
         return self.manifest.variants[variant]
 
 
@@ -291,7 +291,7 @@ class _Runner:
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
         if self._are_typical(tensors):
             return self._compute(tensors)
-        self._manifest.check_tensors(self._variant, self._start, tuple(map(spec_of, tensors)))
+        self._manifest.check_tensors(self._variant, self._start, tuple(map(make_tensor_spec, tensors)))
         num_values = sum(tensor.size for tensor in tensors)
         return self._compute(tensors, is_typical=False, is_large=num_values > LARGE_FACTOR * sum(map(math.prod, self._shapes)))
 
@@ -307,19 +307,19 @@ class _Runner:
     def _compute(self, tensors: Sequence[np.ndarray], *, is_typical: bool = True, is_large: bool = False) -> list[np.ndarray]:
         for index in self._floats:
             if not np.isfinite(tensors[index]).all():
-                raise InvalidTensor(f"{self._name()}: tensor {index} contains NaN or infinity")
+                raise InvalidTensor(f"{self._format_name()}: tensor {index} contains NaN or infinity")
         given = tensors if self._own is None else self._own.convert(tensors)
         try:
             outputs = self.session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             if isinstance(exc, InvalidArgument) or not is_typical:
-                raise InvalidTensor(f"{self._name()}: the model does not take these tensors: {exc}") from exc
+                raise InvalidTensor(f"{self._format_name()}: the model does not take these tensors: {exc}") from exc
             raise
         if self._has_texts:
             return [to_message(tensor) for tensor in outputs]
         return outputs
 
-    def _name(self) -> str:
+    def _format_name(self) -> str:
         return f"{self._manifest.model}/{self._variant} cut {self._start}"
 
 
@@ -340,18 +340,18 @@ class _Chain:
         return [list(row) for row in rows]
 
 
-def random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list[np.ndarray]:
+def make_random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) -> list[np.ndarray]:
     """Tensors of a cut for a measurement. They are random, except that tensors with sizes or settings get their recorded values."""
-    tensors = [random_tensor(spec, rng) for spec in info.cuts[cut]]
+    tensors = [draw_tensor(spec, rng) for spec in info.cuts[cut]]
     for index, tensor in enumerate(tensors):
         if (values := info.parameters.get(f"{cut}/{index}")) is not None:
             tensor.flat[:] = values
     return tensors
 
 
-def _trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
+def _make_trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
     """Random inputs for the session of a segment."""
-    tensors = random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
+    tensors = make_random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
     if manifest.is_input(cut) and manifest.own_inputs:
         return OwnInputs(manifest).convert(tensors)
     return tensors

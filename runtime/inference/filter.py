@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config import check_ranges
-from drlctl.runtime.inference.thumbnails import block_means
+from drlctl.runtime.inference.thumbnails import average_blocks
 from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
@@ -45,10 +45,10 @@ class FilterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         check_ranges(self)
 
 
-def difference(left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]) -> float:
+def compute_difference(left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]) -> float:
     """The mean absolute difference of two thumbnails, in grey levels. `blocked`: the largest of any block, which shows small objects."""
     levels = np.abs(left - right)
-    return float(block_means(levels, NUM_BLOCKS, NUM_BLOCKS).max() if measure == "blocked" else levels.mean())
+    return float(average_blocks(levels, NUM_BLOCKS, NUM_BLOCKS).max() if measure == "blocked" else levels.mean())
 
 
 class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,7 +66,7 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamFilter(Generic[A]):
-    """Filters one stream: call `check` for each frame in order, and `processed` with the answers of processed frames.
+    """Filters one stream: call `check` for each frame in order, and `record_answer` with the answers of processed frames.
 
     After the result "unchanged", `answer` is the answer for the frame. Times are those of any clock.
     """
@@ -84,16 +84,16 @@ class StreamFilter(Generic[A]):
         reference = self._reference
         if reference is None or reference.thumbnail.shape != small.shape:
             return FilterResult(reason="first", thumbnail=small, at_s=at_s)
-        differs = difference(small, reference.thumbnail, self._config.measure)
-        return FilterResult(reason=self._reason(differs, at_s - reference.at_s), thumbnail=small, at_s=at_s)
+        differs = compute_difference(small, reference.thumbnail, self._config.measure)
+        return FilterResult(reason=self._choose_reason(differs, at_s - reference.at_s), thumbnail=small, at_s=at_s)
 
-    def processed(self, result: FilterResult, answer: A) -> None:
+    def record_answer(self, result: FilterResult, answer: A) -> None:
         """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
             self._reference = result
             self.answer = answer
 
-    def _reason(self, differs: float, age_s: float) -> Reason:
+    def _choose_reason(self, differs: float, age_s: float) -> Reason:
         if age_s >= self._config.max_age_s:
             return "stale"
         if differs < self._config.threshold:

@@ -30,7 +30,7 @@ class OwnInputs:
         self._types = model.own_inputs
         self._pictures = model.pictures
         self._pixels_shape = model.input.shape[1:]
-        self._gain, self._offset = (model.pictures or PictureSpec()).affine()
+        self._gain, self._offset = (model.pictures or PictureSpec()).compute_affine()
         self._is_channels_last = is_channels_last(model.own_inputs[0])
 
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig, unknown_name
+from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
 CPU = "cpu"
 BACKEND = "backend"
@@ -71,12 +71,12 @@ def split_name(name: str) -> tuple[str, str]:
     return provider, device
 
 
-def with_cpu(names: Sequence[str]) -> tuple[str, ...]:
+def append_cpu(names: Sequence[str]) -> tuple[str, ...]:
     """The names with the CPU as the last. Raises InvalidConfig for unknown or repeated names, and for names after the CPU."""
     for name in names:
         provider, device = split_name(name)
         if provider not in PROVIDERS:
-            raise InvalidConfig(unknown_name("execution provider", provider, PROVIDERS))
+            raise InvalidConfig(describe_unknown_name("execution provider", provider, PROVIDERS))
         if device and not PROVIDERS[provider].device_option:
             raise InvalidConfig(f"expected {provider!r}, which has one device only, got {name!r}")
     if len(set(names)) != len(names):

@@ -37,7 +37,7 @@ class Kind(NamedTuple):
     """A kind of answer."""
 
     summarise: Callable[[Sequence[np.ndarray]], np.ndarray]
-    """The compact form of an answer's tensors, which have a batch of one.  In `KINDS` it takes the tensors that `kind_of` has read."""
+    """The compact form of an answer's tensors, which have a batch of one.  In `KINDS` it takes what `make_answer_kind` has read."""
     score: Callable[[np.ndarray, np.ndarray], float]
     """Score of a summary, compared with that of the reference."""
     change: str
@@ -65,7 +65,7 @@ class Kind(NamedTuple):
         return self.score(found, reference)
 
 
-def kind_of(manifest: Manifest) -> Kind:
+def make_answer_kind(manifest: Manifest) -> Kind:
     """The kind of a model's answers.  It summarises all outputs of an exit, and raises InvalidInput if they are of another kind."""
     kind = KINDS[manifest.answer]
     reading = manifest.reading
@@ -76,7 +76,7 @@ def kind_of(manifest: Manifest) -> Kind:
         if manifest.answer == CLASS:
             return kind.summarise([reading.expand_scores(outputs[reading.outputs[0]])])
         if manifest.answer == LABELS:
-            return kind.summarise([reading.probabilities(outputs[reading.outputs[0]], LABELS)])
+            return kind.summarise([reading.to_probabilities(outputs[reading.outputs[0]], LABELS)])
         return kind.summarise([outputs[index] for index in reading.outputs])
 
     return kind._replace(summarise=summarise)
@@ -100,16 +100,16 @@ def find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
 def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
     """The summaries of N answers as one array [N, ...].  Shorter summaries are padded with zeros."""
     shape = np.max([summary.shape for summary in summaries], axis=0)
-    return np.stack([_padded(summary, shape) for summary in summaries])
+    return np.stack([_pad(summary, shape) for summary in summaries])
 
 
-def _padded(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
+def _pad(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
     if values.ndim:
         return np.pad(values, [(0, extent - present) for extent, present in zip(shape, values.shape, strict=True)])
     return values
 
 
-def lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
+def compute_lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
     """The lowest intersection over union of a class in either map.  Both have the class of each position.
 
     Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.3; here for a single picture.
@@ -124,7 +124,7 @@ def cosine_similarity(found: np.ndarray, expected: np.ndarray) -> float:
     return float(np.clip((found * expected).sum(axis=1) / np.maximum(lengths, _TINY), 0.0, 1.0).min())
 
 
-def relative_accuracy(found: np.ndarray, expected: np.ndarray) -> float:
+def score_relative_error(found: np.ndarray, expected: np.ndarray) -> float:
     """1 - the largest relative error of a value in the tensors [T, N]; 0 if it is negative.
 
     An error is relative to the value's magnitude plus the first decile of its tensor's non-zero magnitudes, which is capped at 1.  So
@@ -140,11 +140,11 @@ _TINY = 1e-6
 """Smallest length that errors are compared with, for an expected answer of zeros."""
 
 
-def _best_class(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _find_best_class(answer: Sequence[np.ndarray]) -> np.ndarray:
     return np.array(answer[0].argmax(), dtype=np.int64)
 
 
-def _class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _make_class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
     """Logits [1, C, H, W] or [1, H, W, C], or classes [1, H, W] -> the class of each position.
 
     A single channel is a mask of logits, or of probabilities.
@@ -153,40 +153,40 @@ def _class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
     if tensor.ndim < 3:
         raise InvalidInput(f"a map must have at least the dimensions [1, H, W], got {list(tensor.shape)}")
     if tensor.dtype.kind in "iu":
-        return _sampled(tensor.reshape(1, -1))[0]
+        return _sample_columns(tensor.reshape(1, -1))[0]
     if tensor.ndim < 4:
         tensor = tensor[:, None]
     last = tensor.ndim - 1
     axis = last if tensor.shape[1] == tensor.shape[2] != tensor.shape[last] else 1
-    logits = _sampled(np.moveaxis(tensor[0], axis - 1, 0).reshape(tensor.shape[axis], -1))
+    logits = _sample_columns(np.moveaxis(tensor[0], axis - 1, 0).reshape(tensor.shape[axis], -1))
     if len(logits) == 1:
         return (logits[0] > (0.5 if logits.min() >= 0 else 0.0)).astype(np.uint8)
-    return _small(logits.argmax(axis=0), len(logits))
+    return _narrow_dtype(logits.argmax(axis=0), len(logits))
 
 
-def _class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _make_class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
     """Logits [1, T, C], or classes [1, T] -> the class of each position."""
     tensor = answer[0]
     if not tensor.ndim:
         raise InvalidInput("a sequence must have at least one dimension, got a single number")
     if tensor.dtype.kind in "iu":
-        return _sampled(tensor.reshape(1, -1))[0]
-    logits = _sampled(tensor.reshape(-1, tensor.shape[-1]).T)
-    return _small(logits.argmax(axis=0), len(logits))
+        return _sample_columns(tensor.reshape(1, -1))[0]
+    logits = _sample_columns(tensor.reshape(-1, tensor.shape[-1]).T)
+    return _narrow_dtype(logits.argmax(axis=0), len(logits))
 
 
-def _values(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _sample_values(answer: Sequence[np.ndarray]) -> np.ndarray:
     """float32 [T, N], at most MAX_VALUES values of each tensor, followed by zeros.  NaN and infinity count as 0."""
-    rows = [_sampled(tensor.reshape(1, tensor.size))[0].astype(np.float32) for tensor in answer]
+    rows = [_sample_columns(tensor.reshape(1, tensor.size))[0].astype(np.float32) for tensor in answer]
     return np.nan_to_num(stack_summaries(rows), posinf=0.0, neginf=0.0)
 
 
-def _likely_labels(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _mark_likely_labels(answer: Sequence[np.ndarray]) -> np.ndarray:
     """Probabilities [1, C] -> uint8 [C], 1 for each label that counts."""
     return (answer[0].reshape(-1) >= MIN_LABEL_PROBABILITY).astype(np.uint8)
 
 
-def _shared_labels(found: np.ndarray, expected: np.ndarray) -> float:
+def _score_labels(found: np.ndarray, expected: np.ndarray) -> float:
     """The Jaccard index."""
     either = np.count_nonzero(found | expected)
     if either:
@@ -194,17 +194,17 @@ def _shared_labels(found: np.ndarray, expected: np.ndarray) -> float:
     return 1.0
 
 
-def _first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _take_first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
     return answer[0][:MAX_OBJECTS]
 
 
-def _sampled(values: np.ndarray) -> np.ndarray:
+def _sample_columns(values: np.ndarray) -> np.ndarray:
     """[C, N] -> at most MAX_VALUES evenly spaced columns."""
     size = values.shape[1]
     return values[:, np.linspace(0, size - 1, min(size, MAX_VALUES)).round().astype(np.int64)]
 
 
-def _small(classes: np.ndarray, count: int) -> np.ndarray:
+def _narrow_dtype(classes: np.ndarray, count: int) -> np.ndarray:
     return classes.astype(np.min_scalar_type(count - 1))
 
 
@@ -213,12 +213,12 @@ def _is_equal(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 KINDS = {
-    CLASS: Kind(_best_class, _is_equal, "another class", 1.0, np.unique),
-    LABELS: Kind(_likely_labels, _shared_labels, "other labels", 1.0, np.flatnonzero),
-    BOXES: Kind(_first_objects, match_objects, "a missing or additional object", 1.0, lambda objects: objects[:, 4]),
-    "map": Kind(_class_map, lowest_iou, "an IoU below 0.75 for a class", 0.75, np.unique),
-    "sequence": Kind(_class_sequence, _is_equal, "another class at a position", 1.0, np.unique),
-    "embedding": Kind(_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
-    TENSORS: Kind(_values, relative_accuracy, "a relative error above 0.1 in a value", 0.9),
+    CLASS: Kind(_find_best_class, _is_equal, "another class", 1.0, np.unique),
+    LABELS: Kind(_mark_likely_labels, _score_labels, "other labels", 1.0, np.flatnonzero),
+    BOXES: Kind(_take_first_objects, match_objects, "a missing or additional object", 1.0, lambda objects: objects[:, 4]),
+    "map": Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75, np.unique),
+    "sequence": Kind(_make_class_sequence, _is_equal, "another class at a position", 1.0, np.unique),
+    "embedding": Kind(_sample_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
+    TENSORS: Kind(_sample_values, score_relative_error, "a relative error above 0.1 in a value", 0.9),
 }
 """Kinds of answers by name."""

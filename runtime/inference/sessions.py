@@ -21,10 +21,10 @@ import onnxruntime as ort
 import psutil
 
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.host.limits import memory_limit_bytes
-from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
+from drlctl.runtime.host.limits import read_memory_limit_bytes
+from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
-from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, num_bytes, optimise
+from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, count_value_bytes, optimise
 
 log = logging.getLogger(__name__)
 
@@ -157,7 +157,7 @@ class ProviderSession:
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
         """
         session = self.session
-        options = _freeing() if frees_memory else _RUN_OPTIONS.get()
+        options = _make_free_options() if frees_memory else _RUN_OPTIONS.get()
         try:
             outputs: list[np.ndarray] = session.run(self._outputs, feed, options)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
@@ -170,7 +170,7 @@ class ProviderSession:
         self.session = session
         self.provider = provider
         shared = session.shared.values() if isinstance(session, _SharingSession) else ()
-        self.shared_bytes = sum(map(num_bytes, shared))
+        self.shared_bytes = sum(map(count_value_bytes, shared))
         """Size of the weights that the session uses without a copy of its own."""
         self._opened = {provider: session}
         self._outputs = [value.name for value in session.get_outputs()]
@@ -212,7 +212,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         )
     if name == CPU:
         return _open_on_cpu(graph)
-    options = _options(graph)
+    options = _make_options(graph)
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     chosen = {kind.device_option: device} if device else {}
     if provider == "openvino:CPU":
@@ -227,7 +227,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         raise MissingProvider("its device, driver or a library is missing")
     if not _computes(session, kind.full_name):
         raise UnusedProvider("it supports no operator of this graph")
-    feed = _trial_feed(session, graph)
+    feed = _make_trial_feed(session, graph)
     expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
     if not _is_close(session.run(None, feed), expected, is_exact=graph.is_exact):
         raise WrongProvider("its results differ from those of the CPU")
@@ -238,7 +238,7 @@ class _SharingSession(ort.InferenceSession):  # type: ignore[misc]  # ONNX Runti
     """A CPU session that uses shared weights without copying them, and keeps them alive."""
 
     def __init__(self, graph: Graph, optimised: OptimisedGraph) -> None:
-        options = _cpu_options(graph._replace(weights=optimised.weights))
+        options = _make_cpu_options(graph._replace(weights=optimised.weights))
         options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
         for name, value in optimised.shared.items():
             options.add_initializer(name, value)
@@ -250,20 +250,20 @@ def _open_on_cpu(graph: Graph) -> ort.InferenceSession:
     if graph.optimised is not None and count_shareable(graph.weights):
         try:
             if graph.data not in graph.optimised:
-                graph.optimised[graph.data] = optimise(graph.data, _cpu_options(graph._replace(num_threads=1)))
+                graph.optimised[graph.data] = optimise(graph.data, _make_cpu_options(graph._replace(num_threads=1)))
             return _SharingSession(graph, graph.optimised[graph.data])
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             log.info("%s: its session has a copy of the weights, because they cannot be shared: %s", graph.name, exc)
-    return ort.InferenceSession(graph.data, _cpu_options(graph), providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
+    return ort.InferenceSession(graph.data, _make_cpu_options(graph), providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
 
 
-def _cpu_options(graph: Graph) -> ort.SessionOptions:
-    options = _options(graph)
+def _make_cpu_options(graph: Graph) -> ort.SessionOptions:
+    options = _make_options(graph)
     options.log_severity_level = FATAL  # errors are raised too, and warnings are about how the graph was exported
     return options
 
 
-def _options(graph: Graph) -> ort.SessionOptions:
+def _make_options(graph: Graph) -> ort.SessionOptions:
     options = ort.SessionOptions()
     options.intra_op_num_threads = graph.num_threads
     options.inter_op_num_threads = 1
@@ -288,14 +288,14 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
     if not found:
         return (CPU,)
     reference = open_session(graph, CPU)
-    feed = _trial_feed(reference, graph)
-    times_s = {CPU: _fastest_run_s(reference, feed)}
+    feed = _make_trial_feed(reference, graph)
+    times_s = {CPU: _time_fastest_run_s(reference, feed)}
     for name, device in found:
         provider = f"{name}:{device}" if device else name
         try:
-            with _silent():
+            with _silence_errors():
                 session = open_session(graph, provider)
-            times_s[provider] = _fastest_run_s(session, feed)
+            times_s[provider] = _time_fastest_run_s(session, feed)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             level = logging.WARNING if isinstance(exc, WrongProvider) else logging.INFO
             log.log(level, "%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
@@ -304,7 +304,7 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
     return (*sorted(faster, key=times_s.__getitem__), CPU)
 
 
-def _trial_feed(session: ort.InferenceSession, graph: Graph) -> Feed:
+def _make_trial_feed(session: ort.InferenceSession, graph: Graph) -> Feed:
     return {value.name: tensor for value, tensor in zip(session.get_inputs(), graph.example(), strict=True)}
 
 
@@ -315,7 +315,7 @@ def _computes(session: ort.InferenceSession, full_name: str) -> bool:
     return any(part.ep_name == full_name for part in session.get_provider_graph_assignment_info())
 
 
-def _fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
+def _time_fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
     times_s: list[float] = []
     while len(times_s) < MIN_RUNS or sum(times_s) < MIN_TIMING_S:
         started_at_s = time.perf_counter()
@@ -326,9 +326,9 @@ def _fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
 
 def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, is_exact: bool) -> bool:
     if is_exact:
-        return difference_of(outputs, expected).relative <= TOLERANCE
+        return measure_deviation(outputs, expected).relative <= TOLERANCE
     for output, wanted in zip(outputs, expected, strict=True):
-        difference = difference_of([output], [wanted])
+        difference = measure_deviation([output], [wanted])
         if difference.absolute > ROUNDED_SHARE * np.abs(wanted.astype(np.float64)).max(initial=0):
             return False
         if wanted.dtype.kind == "f" and difference.relative > ROUNDED_TOLERANCE:
@@ -339,13 +339,13 @@ def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, 
 @cache
 def _limit_shared_memory() -> None:
     """Create the allocator that sessions share."""
-    most_bytes = int(MEMORY_SHARE * min(psutil.virtual_memory().available, memory_limit_bytes()))
+    most_bytes = int(MEMORY_SHARE * min(psutil.virtual_memory().available, read_memory_limit_bytes()))
     memory = ort.OrtMemoryInfo("Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT)
     ort.create_and_register_allocator(memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1}))  # 1: as requested
 
 
 @cache
-def _freeing() -> ort.RunOptions:
+def _make_free_options() -> ort.RunOptions:
     options = ort.RunOptions()
     options.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
     return options
@@ -359,7 +359,7 @@ def _load_cuda() -> None:
 
 
 @contextmanager
-def _silent() -> Iterator[None]:
+def _silence_errors() -> Iterator[None]:
     """Suppress the errors that ONNX Runtime prints for each device that a host does not have."""
     ort.set_default_logger_severity(FATAL)
     try:

@@ -43,13 +43,13 @@ class OptimisedGraph(NamedTuple):
 def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
     """The bytes of the float32 kernels, if they are most of these weights and enough to share them; else 0."""
     kernels = [value for value in weights.values() if len(value.shape()) > 2 and value.data_type() == "tensor(float)"]
-    kernel_bytes = sum(map(num_bytes, kernels))
-    if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(num_bytes, weights.values())):
+    kernel_bytes = sum(map(count_value_bytes, kernels))
+    if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(count_value_bytes, weights.values())):
         return kernel_bytes
     return 0
 
 
-def num_bytes(value: ort.OrtValue) -> int:
+def count_value_bytes(value: ort.OrtValue) -> int:
     """The size of a tensor."""
     return int(value.numpy().nbytes)
 
@@ -72,7 +72,7 @@ def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
         kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
         external = [tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)]
         weights = {_read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(weights_path, tensor) for tensor in external}
-    shared = {name: _the_one_copy(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
+    shared = {name: _intern_tensor(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
     others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
     return OptimisedGraph(optimised, shared | others, shared)
 
@@ -90,15 +90,15 @@ def _read_tensor(path: Path, tensor: bytes) -> np.ndarray:
     return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(_read_field(tensor, TENSOR_SHAPE))
 
 
-def _the_one_copy(array: np.ndarray) -> ort.OrtValue:
+def _intern_tensor(array: np.ndarray) -> ort.OrtValue:
     key = (array.shape, hashlib.sha256(array.data).digest())
     value = _IN_MEMORY.get(key)
     if value is None:
-        value = _IN_MEMORY[key] = ort.OrtValue.ortvalue_from_numpy(_aligned(array))
+        value = _IN_MEMORY[key] = ort.OrtValue.ortvalue_from_numpy(_copy_aligned(array))
     return value
 
 
-def _aligned(array: np.ndarray) -> np.ndarray:
+def _copy_aligned(array: np.ndarray) -> np.ndarray:
     """A copy that begins at a cache line, as ONNX Runtime's own would."""
     room = np.empty(array.nbytes + CACHE_LINE_BYTES, np.uint8)
     start = -room.ctypes.data % CACHE_LINE_BYTES

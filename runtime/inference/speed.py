@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Speed, Tier
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT, limit_slowdown
@@ -52,18 +52,18 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     single, alone = dict[str, float](), dict[str, float]()
     percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
-        single[variant] = alone[variant] = _slowdown(engine, variant, tier)
-        threaded = engine.threaded(variant)
+        single[variant] = alone[variant] = _measure_slowdown(engine, variant, tier)
+        threaded = engine.get_threaded(variant)
         if threaded is not None:
-            alone[variant] = min(single[variant], _slowdown(threaded, variant, tier))
+            alone[variant] = min(single[variant], _measure_slowdown(threaded, variant, tier))
         if threaded is not None and alone[variant] < single[variant]:
             fastest = threaded
         else:
             fastest = engine
-        if manifest.largest_segment(tier)[1] > 1:
+        if manifest.find_largest_segment(tier)[1] > 1:
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
-    is_on_cpu = engine.providers().get(full) == (CPU,)
+    is_on_cpu = engine.list_providers().get(full) == (CPU,)
     speed = Speed(
         tuple(alone.items()),
         decoding=single[full] if is_on_cpu else 1.0,
@@ -79,7 +79,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
 
 def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
-    slowdown = _slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
+    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
     return _slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
 
@@ -88,21 +88,21 @@ def _slow_down(speed: Speed, factor: float) -> Speed:
     return replace(speed, slowdowns=slowdowns, decoding=limit_slowdown(speed.decoding * factor))
 
 
-def _slowdown(engine: Engine, variant: str, tier: Tier, most_runs: int = MOST_RUNS) -> float:
+def _measure_slowdown(engine: Engine, variant: str, tier: Tier, most_runs: int = MOST_RUNS) -> float:
     manifest = engine.manifest
-    whole = (variant, *manifest.largest_segment(tier))
-    inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
+    whole = (variant, *manifest.find_largest_segment(tier))
+    inputs = make_random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
 
-    def run_s() -> float:
+    def time_run_s() -> float:
         began_s = time.perf_counter()
         engine.run(*whole, inputs)
         return time.perf_counter() - began_s
 
-    first_s = run_s()
+    first_s = time_run_s()
     runs_s: list[float] = []
     while first_s < LONG_RUN_S and sum(runs_s) < MEASURING_S and len(runs_s) < most_runs:
-        runs_s.append(run_s())
-    return limit_slowdown(statistics.fmean(runs_s or [first_s]) / max(manifest.reference_s(*whole), 1e-9))
+        runs_s.append(time_run_s())
+    return limit_slowdown(statistics.fmean(runs_s or [first_s]) / max(manifest.sum_reference_s(*whole), 1e-9))
 
 
 def _compare_stages(engine: Engine, variant: str) -> tuple[tuple[int, ...], float]:
@@ -113,12 +113,12 @@ def _compare_stages(engine: Engine, variant: str) -> tuple[tuple[int, ...], floa
     manifest = engine.manifest
     stages = manifest.list_stages()
     rng = np.random.default_rng(0)
-    runs = [partial(engine.run, variant, *stage, random_inputs(manifest.variants[variant], stage[0], rng)) for stage in stages]
+    runs = [partial(engine.run, variant, *stage, make_random_inputs(manifest.variants[variant], stage[0], rng)) for stage in stages]
     rounds_s: list[list[float]] = []
     while len(rounds_s) < FEWEST_ROUNDS or (len(rounds_s) < MOST_RUNS and np.sum(rounds_s) < MEASURING_S):
         rounds_s.append([timeit(run, number=1) for run in runs])
-    slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.reference_s(variant, *stage) for stage in stages], 1e-9)
-    weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.reference_s(variant, *stages[-1])]
+    slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.sum_reference_s(variant, *stage) for stage in stages], 1e-9)
+    weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.sum_reference_s(variant, *stages[-1])]
     mean = float(np.average(slowdowns, weights=np.maximum(weights_s, 1e-9)))
     return tuple(map(round, np.clip(100 * slowdowns / mean, 1, MAX_STAGE_PERCENT))), mean
 
@@ -133,7 +133,7 @@ class _Recent:
         if timing.reference_s > 0:
             self._timings.append((at_s, timing))
 
-    def ratio(self, fewest: int) -> float | None:
+    def compute_ratio(self, fewest: int) -> float | None:
         """Total time over total reference time of the recent timings; None with fewer than `fewest` timings.
 
         The slowest of several is left out, because hosts stall.
@@ -173,7 +173,7 @@ class SpeedEstimate:
         self._reported: Speed | None = None
         self._reported_at_s = -math.inf
 
-    def measured(self, speed: Speed) -> None:
+    def set_measured(self, speed: Speed) -> None:
         """Start again from a measurement."""
         self._measured = speed
         self._stages, self._decoding = _Recent(), _Recent()
@@ -181,32 +181,32 @@ class SpeedEstimate:
     def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool, is_whole: bool = True) -> None:
         """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads."""
         speed = self._measured or Speed()
-        slowdown = speed.of(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
+        slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
         self._stages.add(Timing(stages.took_s, stages.reference_s * slowdown), at_s)
         self._decoding.add(decoding, at_s)
 
     def report(self, full_variant: str, at_s: float) -> Speed | None:
         """The speed to tell other nodes, which changes only in notable steps; None while nothing is known."""
-        now = self._present(full_variant)
+        now = self._estimate_speed(full_variant)
         before = self._reported
         least = SMALL_CHANGE if at_s - self._reported_at_s >= SMALL_CHANGE_S else LARGE_CHANGE
-        if now is not None and (before is None or _difference(before, now) >= least):
+        if now is not None and (before is None or _compare_speeds(before, now) >= least):
             self._reported, self._reported_at_s = now, at_s
         return self._reported
 
-    def _present(self, full_variant: str) -> Speed | None:
+    def _estimate_speed(self, full_variant: str) -> Speed | None:
         fewest = FEWEST_RUNS if self._measured is not None else 1
-        factor = self._stages.ratio(fewest)
+        factor = self._stages.compute_ratio(fewest)
         if factor is None and self._measured is None:
             return None
         speed = _slow_down(self._measured or Speed(((full_variant, 1.0),)), self._stages.follow_jump(factor or 1.0))
-        return replace(speed, decoding=limit_slowdown(self._decoding.ratio(fewest) or speed.decoding))
+        return replace(speed, decoding=limit_slowdown(self._decoding.compute_ratio(fewest) or speed.decoding))
 
 
-def _difference(one: Speed, other: Speed) -> float:
+def _compare_speeds(one: Speed, other: Speed) -> float:
     """The largest factor between two figures of the speeds, at least 1."""
     pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), (one.parts_factor, other.parts_factor)]
-    pairs += [(one.of(name), value) for name, value in other.slowdowns]
+    pairs += [(one.get_slowdown(name), value) for name, value in other.slowdowns]
     for name, percents in other.stage_percents:
         pairs += zip(dict(one.stage_percents).get(name, ()), percents, strict=False)
     return max(max(pair) / min(pair) for pair in pairs)

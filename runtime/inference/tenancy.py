@@ -83,13 +83,13 @@ class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         """Names of the tenants, in order."""
         return tuple(tenant.name for tenant in self.tenants)
 
-    def lane(self, tenant: str) -> str:
+    def choose_lane(self, tenant: str) -> str:
         """Name of the lane for this tenant's jobs. It may not exist; then the job is refused."""
         if len(self.tenants) > 1 and tenant:
             return tenant
         return self.tenants[0].name
 
-    def bounds(self, max_waiting: int) -> dict[str, int]:
+    def compute_bounds(self, max_waiting: int) -> dict[str, int]:
         """Limit of waiting jobs for each tenant, on a node with a total limit of `max_waiting`."""
         total = math.fsum(tenant.weight for tenant in self.tenants)
         shares = {tenant.name: max(1, math.floor(max_waiting * (tenant.weight / total))) for tenant in self.tenants}
@@ -125,7 +125,7 @@ class TenantUsage:
         self._by_name = {tenant.name: Usage(max_bytes * (tenant.weight / total)) for tenant in config.tenants}
         self._first = self._by_name[config.tenants[0].name]
 
-    def of(self, tenant: str) -> Usage:
+    def get_usage(self, tenant: str) -> Usage:
         """The tenant's usage. A request of an unknown tenant counts for the first, until the queue refuses it."""
         return self._by_name.get(tenant, self._first)
 
@@ -172,16 +172,16 @@ class TokenBucket:
         """Seconds until `amount` is available; 0 if it is now, infinite if it never will be."""
         if amount > self._burst:
             return math.inf
-        missing = amount - self._level_at(at_s)
+        missing = amount - self._compute_level(at_s)
         if missing <= _SLACK * amount:
             return 0.0
         return missing / self._rate
 
     def take(self, amount: float, at_s: float) -> None:
         """Take an amount for which `wait_s` is 0."""
-        self._level, self._filled_at_s = max(0.0, self._level_at(at_s) - amount), max(at_s, self._filled_at_s)
+        self._level, self._filled_at_s = max(0.0, self._compute_level(at_s) - amount), max(at_s, self._filled_at_s)
 
-    def _level_at(self, at_s: float) -> float:
+    def _compute_level(self, at_s: float) -> float:
         gone_s = at_s - self._filled_at_s
         if gone_s > 0:
             return min(self._burst, self._level + self._rate * gone_s)
@@ -192,8 +192,8 @@ class Quota:
     """A tenant's rate limits, for requests and for compute seconds. A job must pass both."""
 
     def __init__(self, config: TenantConfig) -> None:
-        self._seconds = _bucket(config.rate_s_per_s, config.burst_s)
-        self._requests = _bucket(config.rate_requests_per_s, config.burst_requests)
+        self._seconds = _make_bucket(config.rate_s_per_s, config.burst_s)
+        self._requests = _make_bucket(config.rate_requests_per_s, config.burst_requests)
 
     def wait_s(self, expected_s: float, at_s: float) -> float:
         """Seconds until a job of `expected_s` may pass; 0 if it may now, infinite if it never may."""
@@ -209,7 +209,7 @@ class Quota:
             self._requests.take(1.0, at_s)
 
 
-def _bucket(rate: float | None, burst: float | None) -> TokenBucket | None:
+def _make_bucket(rate: float | None, burst: float | None) -> TokenBucket | None:
     if rate is not None and burst is not None:
         return TokenBucket(rate, burst)
     return None

@@ -10,7 +10,7 @@ LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 """Weights of red, green and blue. Source: ITU-R BT.601, section 2.5.1."""
 
 
-def grey(picture: np.ndarray) -> np.ndarray:
+def convert_to_grey(picture: np.ndarray) -> np.ndarray:
     """Convert a picture [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey: float32 [H, W] with the same scale.
 
     Raises InvalidTensor for other shapes.
@@ -26,7 +26,7 @@ def grey(picture: np.ndarray) -> np.ndarray:
     return shades
 
 
-def block_means(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarray:
+def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarray:
     """Mean of each cell of a grid over the last two dimensions: [..., H, W] -> float32 [..., rows, columns].
 
     The grid has at most one cell per pixel. The side lengths of cells differ by at most one pixel.
@@ -46,6 +46,6 @@ def block_means(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarr
     return means
 
 
-def thumbnail(picture: np.ndarray, side: int) -> np.ndarray:
-    """Grey block means of a picture, float32 [at most side, at most side]. Raises InvalidTensor like `grey`."""
-    return block_means(grey(picture), side, side)
+def make_thumbnail(picture: np.ndarray, side: int) -> np.ndarray:
+    """Grey block means of a picture, float32 [at most side, at most side]. Raises InvalidTensor like `convert_to_grey`."""
+    return average_blocks(convert_to_grey(picture), side, side)

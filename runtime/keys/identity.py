@@ -27,14 +27,14 @@ class OwnKey:
         self.public = self._key.public_key().public_bytes_raw().hex()
         self.curve_secret = hashlib.sha512(seed).digest()[:32]
         """The X25519 secret key. It is not clamped, because X25519 does that itself."""
-        self.curve_public = curve_key(self.public)
+        self.curve_public = derive_curve_key(self.public)
 
     def sign(self, data: bytes) -> str:
         """The signature in hexadecimal digits."""
         return self._key.sign(data).hex()
 
 
-def new_seed() -> bytes:
+def generate_seed() -> bytes:
     """The seed of a new secret key."""
     return secrets.token_bytes(32)
 
@@ -52,7 +52,7 @@ def is_signed(data: bytes, signature: str, public: str) -> bool:
 
 
 @lru_cache(8192)
-def curve_key(public: str) -> bytes:
+def derive_curve_key(public: str) -> bytes:
     """The X25519 public key that belongs to an Ed25519 public key. Raises InvalidConfig for a malformed or weak key.
 
     u = (1 + y) / (1 - y). Source: RFC 7748, section 4.1.
@@ -74,6 +74,6 @@ def split_address(address: str) -> tuple[str, str]:
     return (address, "")
 
 
-def with_key(address: str, key: str) -> str:
+def insert_key(address: str, key: str) -> str:
     """`tcp://HOST:PORT` -> `tcp://KEY@HOST:PORT`. The address of the node with this public key."""
     return address.replace("://", f"://{key}@", 1)

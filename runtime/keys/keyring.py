@@ -23,15 +23,15 @@ import msgspec
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
 from drlctl.runtime.files import (
     encode_json,
-    file_state,
-    locked,
-    machine_dir,
+    get_machine_dir,
+    get_user_id,
+    hold_lock,
+    read_file_state,
     read_json,
-    user_id,
     write_atomically,
     write_if_changed,
 )
-from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
+from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class Keyring:
                 f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from a backup, or run `drlctl join`"
                 " with a token of `drlctl token new`; `drlctl remove` first frees the name of a lost key"
             ) from exc
-        if user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
+        if get_user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
             log.warning("other users can read the secret key %s: run chmod 600 on it, or replace it", folder / "own.key")
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
         self._by_curve_key: dict[bytes, Holder] = {}
@@ -88,27 +88,27 @@ class Keyring:
         self._check_at_s = 0.0
         self._reading = threading.Lock()
 
-    def holder(self, curve_public: bytes) -> Holder | None:
+    def find_holder(self, curve_public: bytes) -> Holder | None:
         """The holder of an X25519 key; None if it may not connect, or not any more."""
-        return self._current().get(curve_public)
+        return self._get_holders().get(curve_public)
 
     def has_name(self, name: str) -> bool:
         """Whether an allowed key has this name."""
-        return any(holder.name == name for holder in self._current().values())
+        return any(holder.name == name for holder in self._get_holders().values())
 
     def is_trainer(self, key: str) -> bool:
         """Whether this public key is the own one, or has the role trainer."""
-        return any(holder.key == key and "trainer" in holder.roles for holder in self._current().values())
+        return any(holder.key == key and "trainer" in holder.roles for holder in self._get_holders().values())
 
-    def edges(self) -> tuple[str, ...]:
+    def list_edges(self) -> tuple[str, ...]:
         """The addresses of the keys with the role edge."""
-        return tuple(address for holder in self._current().values() if "edge" in holder.roles for address in holder.addresses)
+        return tuple(address for holder in self._get_holders().values() if "edge" in holder.roles for address in holder.addresses)
 
-    def signers(self) -> frozenset[str]:
+    def read_signers(self) -> frozenset[str]:
         """Public keys whose signatures on releases are trusted: the own one, and that of the controller's host."""
         return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "operator" in each.roles)})
 
-    def _current(self) -> dict[bytes, Holder]:
+    def _get_holders(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder."""
         if time.monotonic() >= self._check_at_s or _in_memory.get(self.folder, self._state) is not self._state:
             self._check_at_s = time.monotonic() + CHECK_S
@@ -121,13 +121,13 @@ class Keyring:
             self._read()
 
     def _read(self) -> None:
-        state = _in_memory.get(self.folder) or file_state(self.folder / "allowed.json")
+        state = _in_memory.get(self.folder) or read_file_state(self.folder / "allowed.json")
         if state == self._state:
             self._state = state
             return
         try:
             allowed = read_allowed(self.folder)
-            by_key = {curve_key(each.key): each for each in allowed if each.roles}
+            by_key = {derive_curve_key(each.key): each for each in allowed if each.roles}
         except DrlctlError as exc:
             log.error("nobody else may connect: %s", exc)
             by_key = {}
@@ -135,15 +135,15 @@ class Keyring:
         self._state = state
 
 
-def keys_dir() -> Path:
+def get_keys_dir() -> Path:
     """The default folder of keys: $DRLCTL_KEYS, else the one that `drlctl join` has made."""
-    return Path(os.environ.get("DRLCTL_KEYS") or machine_dir() / "keys")
+    return Path(os.environ.get("DRLCTL_KEYS") or get_machine_dir() / "keys")
 
 
-def own_key() -> OwnKey | None:
+def read_own_key() -> OwnKey | None:
     """The key in the default folder, if there is one."""
-    if has_key(keys_dir()):
-        return Keyring(keys_dir()).own
+    if has_key(get_keys_dir()):
+        return Keyring(get_keys_dir()).own
     return None
 
 
@@ -155,10 +155,10 @@ def has_key(folder: Path) -> bool:
 def make_keys(folder: Path) -> None:
     """Write a new secret key and a token into a folder, unless it has a key."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with locked(folder / ".lock"):
+    with hold_lock(folder / ".lock"):
         if not has_key(folder):
             write_atomically(folder / "http.token", secrets.token_urlsafe(24).encode())
-            write_atomically(folder / "own.key", new_seed().hex().encode())
+            write_atomically(folder / "own.key", generate_seed().hex().encode())
 
 
 def read_token(folder: Path) -> str:

@@ -52,9 +52,9 @@ from drlctl.runtime.messages.common import (
     Status,
     TensorSpec,
     Tier,
-    client_of,
-    local_id,
-    request_id_of,
+    extract_client,
+    extract_request_id,
+    make_local_id,
 )
 from drlctl.runtime.messages.computation_aware import AirCost, AirSpec, StragglerSpec
 from drlctl.runtime.messages.control import (

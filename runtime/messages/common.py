@@ -70,7 +70,7 @@ NOBODY = -1
 """Client number of probes, training transfers and model files, which belong to no client."""
 
 
-def local_id(client: int, request_id: int) -> int:
+def make_local_id(client: int, request_id: int) -> int:
     """The node's own id of a client's request. It equals `request_id` for client 0 and for training transfers.
 
     The bit between client number and request id is set in the ids of training transfers and probes.
@@ -78,14 +78,14 @@ def local_id(client: int, request_id: int) -> int:
     return (client << REQUEST_BITS + 1) + request_id
 
 
-def client_of(transfer_id: int) -> int:
+def extract_client(transfer_id: int) -> int:
     """The number of the client whose request has this local id; NOBODY for every other transfer."""
     if transfer_id >> REQUEST_BITS & 1:
         return NOBODY
     return transfer_id >> REQUEST_BITS + 1
 
 
-def request_id_of(local_id: int) -> int:
+def extract_request_id(local_id: int) -> int:
     """The id that the client gave the request."""
     return local_id & NUM_REQUEST_IDS - 1
 

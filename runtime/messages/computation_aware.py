@@ -35,7 +35,7 @@ class StragglerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             return 0
         return self.tolerated
 
-    def num_needed(self, num_clients: int) -> int:
+    def count_needed(self, num_clients: int) -> int:
         """Updates that end a round. `backup` needs one for each part of the data, no matter who sends it."""
         if self.rule == "backup":
             return num_clients

@@ -60,7 +60,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
         if self.tau is not None and self.tau < 1:
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
 
-    def candidate(self) -> Decision:
+    def to_candidate(self) -> Decision:
         """This decision without tau and route, which is the form that cost models use."""
         if self.tau is None and not self.route:
             return self

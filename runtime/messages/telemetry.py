@@ -44,7 +44,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
             return self.slowdowns[0][1]
         return 1.0
 
-    def of(self, variant: str) -> float:
+    def get_slowdown(self, variant: str) -> float:
         """The slowdown of a variant.  One that was not measured counts as the full model."""
         return dict(self.slowdowns).get(variant, self.slowdown)
 
@@ -59,7 +59,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
         percents = dict(self.stage_percents).get(variant, ())
         if len(percents) != num_stages:
             percents = (100,) * num_stages
-        return [self.of(variant) * percent / 100 for percent in percents]
+        return [self.get_slowdown(variant) * percent / 100 for percent in percents]
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,15 +103,15 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
 
-    def slowdown(self, version: str) -> float | None:
+    def get_slowdown(self, version: str) -> float | None:
         """The slowdown of the full model in this version; None if it has not been measured."""
         if version in self.speeds:
             return self.speeds[version].slowdown
         return None
 
-    def time_factor_to(self, other: NodeTelemetry, version: str) -> float:
+    def compute_time_factor(self, other: NodeTelemetry, version: str) -> float:
         """How many times as long its computations take as on the usual machine that `other` reports."""
-        own, usual = self.slowdown(version), other.slowdown(version)
+        own, usual = self.get_slowdown(version), other.get_slowdown(version)
         if own and usual:
             return self.time_factor * own / usual
         return self.time_factor

@@ -19,20 +19,20 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, UnknownModel
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import models_dir
+from drlctl.runtime.files import get_models_dir
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.runtime.models.added.fitted_spec import fitted_spec
+from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
-from drlctl.runtime.models.folders import TRAINED_NAME, cached_models, ensure_folder, folder_in, is_whole, write_new_folder
-from drlctl.runtime.models.registry import add_folder, check_name, find_folder, find_spec, known_spec, register
+from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, get_cached_models_dir, is_whole, name_folder, write_new_folder
+from drlctl.runtime.models.registry import add_folder, check_name, find_folder, find_spec, read_known_spec, register
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ZOO_VERSION, ModelSpec
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 
 
 def ensure_model(name: str, cache: Path | None = None, progress: Progress | None = None) -> Path:
     """The directory of a model.  One of the zoo is built first if there is none.
 
-    `cache`: a folder for all models; default: `cache_dir()` for the zoo's, and `models_dir()` for the user's own.
+    `cache`: a folder for all models; default: `get_cache_dir()` for the zoo's, and `get_models_dir()` for the user's own.
     `progress` is called with the name of a phase and the completed share, 0..1.  If several processes need the same model, one builds it
     and the others wait.  Raises UnknownModel, and MissingExtra if a PyTorch network must be built without the `train` extra.
     """
@@ -42,7 +42,7 @@ def ensure_model(name: str, cache: Path | None = None, progress: Progress | None
     if name not in ZOO:
         raise UnknownModel(f"the folder of {name!r} is gone; `drlctl models build {name}` builds it again")
     directory = _locate_in_zoo(name, cache)
-    ensure_folder(directory, partial(_write, ZOO[name], None, progress or silent))
+    ensure_folder(directory, partial(_write, ZOO[name], None, progress or ignore_progress))
     return directory
 
 
@@ -67,7 +67,7 @@ def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress | 
     `earlier`: the directory of a build of the same network, whose trained weights are used again.
     Raises InvalidModel, InvalidDataset, InvalidConfig and MissingExtra.
     """
-    return write_new_folder(models_dir(cache), spec.name, partial(_write, spec, earlier, progress or silent))
+    return write_new_folder(get_models_dir(cache), spec.name, partial(_write, spec, earlier, progress or ignore_progress))
 
 
 def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None) -> Path:
@@ -92,8 +92,8 @@ def build_task(name: str, models: Sequence[str], max_accuracy_loss: float, cache
     if NAME_PATTERN.fullmatch(name) is None or name in models:
         raise InvalidConfig(f"a task needs a name of its own, of letters, digits and . _ @ + -; got {name!r}")
     folders = [ensure_model(model, cache) for model in models]
-    write = partial(write_task, name, folders, known_spec(models[-1], cache), max_accuracy_loss)
-    return add_folder(write_new_folder(models_dir(cache), name, write), cache)
+    write = partial(write_task, name, folders, read_known_spec(models[-1], cache), max_accuracy_loss)
+    return add_folder(write_new_folder(get_models_dir(cache), name, write), cache)
 
 
 class NewVersion(NamedTuple):
@@ -112,7 +112,7 @@ def build_version(
     `cache`: a folder for the new files, in place of that of the user's models.
     Raises InvalidModel for weights that do not fit, and like `find_spec`, `fitted_spec` and `ensure_model`.
     """
-    spec = fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes)
+    spec = make_fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes)
     return NewVersion(spec, build_spec(spec, cache, progress))
 
 
@@ -131,7 +131,7 @@ def find_model(name: str, cache: Path | None = None) -> Path | None:
 def _locate_in_zoo(name: str, cache: Path | None) -> Path:
     release = SOFTWARE_VERSION.partition("+")[0]
     key = hashlib.sha256(msgspec.json.encode((ZOO[name], ZOO_VERSION, release))).hexdigest()
-    return folder_in(cached_models(cache), name, key)
+    return name_folder(get_cached_models_dir(cache), name, key)
 
 
 def _write(spec: ModelSpec, earlier: Path | None, progress: Progress, directory: Path) -> None:

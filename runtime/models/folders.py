@@ -13,9 +13,9 @@ from pathlib import Path
 
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
-from drlctl.runtime.artifacts.store import manifest_file, stored_files
+from drlctl.runtime.artifacts.store import hash_manifest_file, list_stored_files
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.files import below, cache_dir, locked
+from drlctl.runtime.files import get_cache_dir, hold_lock, resolve_below
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
 
 KEY_DIGITS = 16
@@ -25,29 +25,29 @@ TRAINED_NAME = "trained.safetensors"
 """The PyTorch weights in the folder of a model that this host has trained.  Further variants and training jobs start from them."""
 
 
-def cached_models(cache: Path | None = None) -> Path:
-    """The folder of the models in the cache (default: `cache_dir()`)."""
-    return (cache or cache_dir()) / "models"
+def get_cached_models_dir(cache: Path | None = None) -> Path:
+    """The folder of the models in the cache (default: `get_cache_dir()`)."""
+    return (cache or get_cache_dir()) / "models"
 
 
-def folder_in(parent: Path, name: str, key: str) -> Path:
+def name_folder(parent: Path, name: str, key: str) -> Path:
     """The folder of one build of a model.  `key`: hex digits that tell it from other builds."""
     return parent / f"{name}-{key[:KEY_DIGITS]}"
 
 
-def folders_of(parent: Path, name: str) -> list[Path]:
+def list_folders(parent: Path, name: str) -> list[Path]:
     """The folders of all builds of a model, the newest last."""
     return sorted(parent.glob(f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"), key=os.path.getmtime)
 
 
 def check_whole(folder: Path) -> None:
     """Raise UnknownModel unless the manifest can be read, and all files are in the folder and have their sizes."""
-    _regular(folder, MANIFEST_NAME)
-    for file in stored_files(load_manifest(folder)):
-        if _regular(folder, file.path).stat().st_size != file.num_bytes:
-            raise _damaged(folder, file.path)
-    if not zipfile.is_zipfile(_regular(folder, EXAMPLES_NAME)):
-        raise _damaged(folder, EXAMPLES_NAME)
+    _require_file(folder, MANIFEST_NAME)
+    for file in list_stored_files(load_manifest(folder)):
+        if _require_file(folder, file.path).stat().st_size != file.num_bytes:
+            raise _make_damage_error(folder, file.path)
+    if not zipfile.is_zipfile(_require_file(folder, EXAMPLES_NAME)):
+        raise _make_damage_error(folder, EXAMPLES_NAME)
 
 
 def is_whole(folder: Path) -> bool:
@@ -64,7 +64,7 @@ def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
     if is_whole(folder):
         return
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with locked(folder.with_name(f".{folder.name}.lock")):
+    with hold_lock(folder.with_name(f".{folder.name}.lock")):
         if is_whole(folder):
             return
         unfinished = folder.with_name(f".{folder.name}.building")
@@ -79,7 +79,7 @@ def write_new_folder(parent: Path, name: str, write: Callable[[Path], None]) -> 
     """Let `write` fill an empty folder, and keep that as a further build of the model.  A failure leaves nothing behind."""
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".", dir=parent) as temporary:
-        unfinished = folder_in(Path(temporary), name, secrets.token_hex())
+        unfinished = name_folder(Path(temporary), name, secrets.token_hex())
         unfinished.mkdir()
         write(unfinished)
         return unfinished.rename(parent / unfinished.name)
@@ -94,27 +94,27 @@ def copy_folder(source: Path, parent: Path) -> Path:
     manifest = load_manifest(source)
     if NAME_PATTERN.fullmatch(manifest.model) is None or not manifest.variants:
         raise UnknownModel(f"expected a model with a valid name and variants in {source}, got {manifest.model[:80]!r}; do not use it")
-    if source.resolve() in folders_of(parent.resolve(), manifest.model):
+    if source.resolve() in list_folders(parent.resolve(), manifest.model):
         return parent / source.resolve().name
 
     def write(target: Path) -> None:
-        for file in stored_files(manifest):
+        for file in list_stored_files(manifest):
             store(target, file.path, read_stored(source, file))
         for name in (EXAMPLES_NAME, MANIFEST_NAME):
             shutil.copyfile(source / name, target / name)
 
-    folder = folder_in(parent, manifest.model, manifest_file(source).sha256)
+    folder = name_folder(parent, manifest.model, hash_manifest_file(source).sha256)
     ensure_folder(folder, write)
     return folder
 
 
-def _regular(folder: Path, name: str) -> Path:
+def _require_file(folder: Path, name: str) -> Path:
     """The path of a regular file in the folder.  Raises UnknownModel for a pipe, a device, and a link to the outside."""
-    path = below(folder, name)
+    path = resolve_below(folder, name)
     if path is None or not os.path.isfile(path):
-        raise _damaged(folder, name)
+        raise _make_damage_error(folder, name)
     return path
 
 
-def _damaged(folder: Path, name: str) -> UnknownModel:
+def _make_damage_error(folder: Path, name: str) -> UnknownModel:
     return UnknownModel(f"the file {name!r} of the model in {folder} is missing or damaged; copy or add the model again")

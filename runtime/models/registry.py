@@ -1,4 +1,4 @@
-"""The registry of models: those of the zoo, and the user's own in `models_dir()`.
+"""The registry of models: those of the zoo, and the user's own in `get_models_dir()`.
 
     NAME.model.json   the folder to which the name points, and the specification from which it was built
     NAME-KEY/         a built model, which needs no other file; earlier versions stay until the model is removed
@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import InvalidConfig, UnknownModel, unknown_name
-from drlctl.runtime.files import models_dir, read_json, write_json
-from drlctl.runtime.models.folders import IMPORTED, cached_models, check_whole, copy_folder, folders_of, is_whole
+from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
+from drlctl.runtime.files import get_models_dir, read_json, write_json
+from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, get_cached_models_dir, is_whole, list_folders
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
 log = logging.getLogger(__name__)
@@ -39,10 +39,10 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_folder(name: str, cache: Path | None = None) -> Path | None:
     """The folder to which one of the user's names points; None if there is none.  Raises UnknownModel like `check_whole`."""
-    entry = _entry(name, cache)
+    entry = _read_entry(name, cache)
     if entry is None or not entry.folder:
         return None
-    folder = models_dir(cache) / entry.folder
+    folder = get_models_dir(cache) / entry.folder
     if not folder.exists():
         return None
     check_whole(folder)
@@ -51,22 +51,22 @@ def find_folder(name: str, cache: Path | None = None) -> Path | None:
 
 def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     """The specification of a model.  Raises UnknownModel for a name that is unknown or has none."""
-    spec = known_spec(name, cache)
+    spec = read_known_spec(name, cache)
     if spec is not None:
         return spec
-    if name not in names(cache):
-        raise UnknownModel(unknown_name("model", name, names(cache)))
+    if name not in list_names(cache):
+        raise UnknownModel(describe_unknown_name("model", name, list_names(cache)))
     raise UnknownModel(
         f"{name!r} cannot be built or changed here, because it was added as a folder or by another drlctl;"
         " add it again with `drlctl models add`, or do this on the host that built it"
     )
 
 
-def known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
+def read_known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
     """The specification of a model; None if it has none that this drlctl can read."""
     if name in ZOO:
         return ZOO[name]
-    entry = _entry(name, cache)
+    entry = _read_entry(name, cache)
     if entry is None or not isinstance(entry.spec, dict):
         return None
     try:
@@ -75,20 +75,20 @@ def known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
         return None
 
 
-def names(cache: Path | None = None) -> list[str]:
+def list_names(cache: Path | None = None) -> list[str]:
     """Names of all models: those of the zoo, then the user's own, each sorted."""
-    own = {path.name.removesuffix(_SUFFIX) for path in models_dir(cache).glob(f"[!.]*{_SUFFIX}")}
-    own |= {path.name.removesuffix(_CACHED_SUFFIX) for path in cached_models(cache).glob(f"[!.]*{_CACHED_SUFFIX}")}
+    own = {path.name.removesuffix(_SUFFIX) for path in get_models_dir(cache).glob(f"[!.]*{_SUFFIX}")}
+    own |= {path.name.removesuffix(_CACHED_SUFFIX) for path in get_cached_models_dir(cache).glob(f"[!.]*{_CACHED_SUFFIX}")}
     return [*sorted(ZOO), *sorted(own - set(ZOO))]
 
 
 def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = None) -> None:
-    """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `models_dir()`, if any.
+    """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `get_models_dir()`, if any.
 
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
-    write_json(_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec))
+    write_json(_get_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec))
 
 
 def add_folder(source: Path, cache: Path | None = None) -> Path:
@@ -96,22 +96,22 @@ def add_folder(source: Path, cache: Path | None = None) -> Path:
 
     Raises UnknownModel like `copy_folder`.
     """
-    folder = copy_folder(source, models_dir(cache))
-    write_json(_path(load_manifest(folder).model, cache), _NameFile(folder=folder.name))
+    folder = copy_folder(source, get_models_dir(cache))
+    write_json(_get_path(load_manifest(folder).model, cache), _NameFile(folder=folder.name))
     return folder
 
 
 def remove(name: str, cache: Path | None = None) -> None:
     """Remove one of the user's models with all its folders, and the imported files that no model needs.  Raises UnknownModel."""
-    if name not in names(cache):
-        raise UnknownModel(unknown_name("model", name, names(cache)))
-    if name in ZOO and not _path(name, cache).exists():
+    if name not in list_names(cache):
+        raise UnknownModel(describe_unknown_name("model", name, list_names(cache)))
+    if name in ZOO and not _get_path(name, cache).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
-    _path(name, cache).unlink(missing_ok=True)
-    _cached_path(name, cache).unlink(missing_ok=True)
-    parent = models_dir(cache)
-    earlier = folders_of(cached_models(cache), name) if name not in ZOO else []
-    for folder in {*folders_of(parent, name), *earlier}:
+    _get_path(name, cache).unlink(missing_ok=True)
+    _get_cached_path(name, cache).unlink(missing_ok=True)
+    parent = get_models_dir(cache)
+    earlier = list_folders(get_cached_models_dir(cache), name) if name not in ZOO else []
+    for folder in {*list_folders(parent, name), *earlier}:
         shutil.rmtree(folder)
     entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))
     for path in (parent / IMPORTED).glob("[!.]*"):
@@ -125,34 +125,34 @@ def check_name(name: str) -> None:
         raise InvalidConfig(f"{name!r} is the name of a model that comes with drlctl; choose another one with --name")
 
 
-def _entry(name: str, cache: Path | None) -> _NameFile | None:
+def _read_entry(name: str, cache: Path | None) -> _NameFile | None:
     if NAME_PATTERN.fullmatch(name) is None:
         return None
-    if not _path(name, cache).is_file():
-        if _cached_path(name, cache).is_file():
+    if not _get_path(name, cache).is_file():
+        if _get_cached_path(name, cache).is_file():
             return _take_over(name, cache)
         return None
-    return read_json(_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
+    return read_json(_get_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
 
 
 def _take_over(name: str, cache: Path | None) -> _NameFile:
     """Copy a model that an earlier drlctl left in the cache.  That drlctl did not record which build the name means."""
-    spec = read_json(_cached_path(name, cache), object, "a model's specification", error=UnknownModel, fix="add the model again")
-    builds = [folder for folder in folders_of(cached_models(cache), name) if is_whole(folder)]
+    spec = read_json(_get_cached_path(name, cache), object, "a model's specification", error=UnknownModel, fix="add the model again")
+    builds = [folder for folder in list_folders(get_cached_models_dir(cache), name) if is_whole(folder)]
     if len({load_manifest(folder).version for folder in builds}) > 1:
         raise UnknownModel(
             f"an earlier drlctl left several versions of {name!r}; choose one with `drlctl models add FOLDER`."
             f" The newest is last: {', '.join(map(str, builds))}"
         )
-    entry = _NameFile(folder=copy_folder(builds[-1], models_dir(cache)).name if builds else "", spec=spec)
-    write_json(_path(name, cache), entry)
+    entry = _NameFile(folder=copy_folder(builds[-1], get_models_dir(cache)).name if builds else "", spec=spec)
+    write_json(_get_path(name, cache), entry)
     log.warning("an earlier drlctl built %s without comparing it with the untouched model; add it again to have that checked", name)
     return entry
 
 
-def _path(name: str, cache: Path | None) -> Path:
-    return models_dir(cache) / f"{name}{_SUFFIX}"
+def _get_path(name: str, cache: Path | None) -> Path:
+    return get_models_dir(cache) / f"{name}{_SUFFIX}"
 
 
-def _cached_path(name: str, cache: Path | None) -> Path:
-    return cached_models(cache) / f"{name}{_CACHED_SUFFIX}"
+def _get_cached_path(name: str, cache: Path | None) -> Path:
+    return get_cached_models_dir(cache) / f"{name}{_CACHED_SUFFIX}"

@@ -26,7 +26,7 @@ from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import Fallback, RequestLimits
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
-from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
+from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 Machine = DeviceMachine | ServerMachine
 
@@ -49,7 +49,7 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     is_profiled: bool = False
     """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator.
     A device then also uses its edges without asking for their offers."""
-    bytes_of: BytesOf = sealed_bytes
+    bytes_of: BytesOf = count_sealed_bytes
     read: ReadAnswer = read_answer
     ledger: Ledger | None = None
 
@@ -57,12 +57,12 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
 def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
     topology = config.topology
-    tier = topology.machine(config.tier, config.name)
+    tier = topology.get_machine(config.tier, config.name)
     limits = RequestLimits(max_similarity=config.max_similarity, allowance=config.allowance, goals=config.goals)
     node = NodeMachine(
-        _identity(config, equipment),
+        _build_identity(config, equipment),
         equipment.models,
-        _peers(config, equipment),
+        _build_peers(config, equipment),
         Downstream(equipment.bytes_of, topology.telemetry_period_s),
         cache=tier.cache,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
@@ -71,10 +71,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     )
     if config.tier != "device":
         return ServerMachine(node, equipment.trusts, config.controller)
-    if topology.routing != "home":
-        link_to = lambda edge: topology.uplink_of(config.name, edge).name
-    else:
-        link_to = None
+    link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
     if node.peers.up:
         edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to)
     else:
@@ -91,11 +88,11 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     )
 
 
-def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
+def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
     tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(equipment.models))
-    slowdowns = [1.0 if equipment.is_profiled else one.slowdown_for(first.full_reference_s) for one in (tier, *above)]
-    slowdown = slowdowns[0] * config.topology.group(config.tier, config.name).time_factor
+    slowdowns = [1.0 if equipment.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *above)]
+    slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
     if slowdown < 1 and not equipment.is_profiled:
         raise InvalidConfig(
             f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which cannot be emulated;"
@@ -113,7 +110,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
         time_factor=slowdown / slowdowns[0],
         has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
-        cores=config.topology.machine(config.tier, config.name).cores_on(equipment.host_cores),
+        cores=config.topology.get_machine(config.tier, config.name).choose_cores(equipment.host_cores),
         max_waiting=tier.max_waiting,
         max_input_bytes=tier.max_input_bytes,
         tenancy=tier.tenancy,
@@ -124,7 +121,7 @@ def _identity(config: NodeConfig, equipment: Equipment) -> Identity:
     )
 
 
-def _peers(config: NodeConfig, equipment: Equipment) -> Peers:
+def _build_peers(config: NodeConfig, equipment: Equipment) -> Peers:
     if not config.above and not config.finds_edges:
         return Peers()
     topology = config.topology

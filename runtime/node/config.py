@@ -12,11 +12,11 @@ from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.keys.keyring import keys_dir
+from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import Fraction
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
-from drlctl.runtime.topology import Topology, node_name
+from drlctl.runtime.topology import Topology, make_node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen, is_local
 
@@ -104,7 +104,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if self.keys:
             return Path(self.keys)
         if split_address(self.controller)[1]:
-            return keys_dir()
+            return get_keys_dir()
         return None
 
     @property
@@ -121,7 +121,7 @@ def load_node_config(path: Path) -> NodeConfig:
         raise InvalidConfig(f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}") from exc
 
 
-def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
+def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     """Configurations of all nodes of a topology, from the cloud down, with the settings of `device`. Node names stand in for addresses.
 
     Raises InvalidConfig if the topology names fewer than `num_devices` devices.
@@ -131,12 +131,12 @@ def node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
         raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
     server = msgspec.structs.replace(device, cost_model="")
     configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
-    configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.names("edge")]
+    configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.list_names("edge")]
     if topology.devices:
-        names = topology.names("device")[:num_devices]
+        names = topology.list_names("device")[:num_devices]
     else:
-        names = [node_name("device", index) for index in range(num_devices)]
+        names = [make_node_name("device", index) for index in range(num_devices)]
     for index, name in enumerate(names):
-        home, *others = topology.servers_of(name, index)
+        home, *others = topology.list_servers(name, index)
         configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))
     return configs

@@ -51,32 +51,32 @@ class EmulatedLinks:
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
         """The link to each server, by the server's name, and also by its address once it has told its name."""
         if config.tier == "device":
-            self.up = self._outward(topology.uplink_of(config.name, ""), known)
-            servers = (*topology.names("edge"), "cloud")
-            self._to_servers = {name.encode(): self._outward(topology.uplink_of(config.name, name), known) for name in servers}
+            self.up = self._get_outward_link(topology.get_uplink(config.name, ""), known)
+            servers = (*topology.list_names("edge"), "cloud")
+            self._to_servers = {name.encode(): self._get_outward_link(topology.get_uplink(config.name, name), known) for name in servers}
         elif config.tier == "edge":
-            self.up = self._outward(topology.wan_of(config.name), known)
+            self.up = self._get_outward_link(topology.get_wan(config.name), known)
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
         of_cloud = ("wan", "uplink") if topology.has_direct_route else ("wan",)
         for kind in {"edge": ("uplink",), "cloud": of_cloud}.get(config.tier, ()):
             for sender in ("", *topology.devices, *topology.edges):
-                if (back := self._config_from(sender, kind)).emulated:
+                if (back := self._find_link_config(sender, kind)).emulated:
                     check_rate(back.down_rate)  # now, because the first link is made when a node connects
 
-    def _config_from(self, sender: str, kind: str) -> LinkConfig:
+    def _find_link_config(self, sender: str, kind: str) -> LinkConfig:
         topology = self._config.topology
-        return (topology.uplink_of(sender, self._config.name) if kind == "uplink" else topology.wan_of(sender)).config
+        return (topology.get_uplink(sender, self._config.name) if kind == "uplink" else topology.get_wan(sender)).config
 
-    def _outward(self, link: NamedLink, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
+    def _get_outward_link(self, link: NamedLink, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
         if link.config.emulated and link.name not in known:
             known[link.name] = EmulatedLink(
-                link.config.rate, line_of(link.config), link.name, "up", self._config.topology.telemetry_period_s
+                link.config.rate, make_line(link.config), link.name, "up", self._config.topology.telemetry_period_s
             )
         return known.get(link.name)
 
-    def received(self, event: Received) -> None:
+    def note_message(self, event: Received) -> None:
         """Note a message before the state machine handles it. A peer that pings or asks for an offer is a node."""
         message = event.message
         if event.source == "up" and isinstance(message, Offer) and (name := message.name.encode()) in self._to_servers:
@@ -85,15 +85,15 @@ class EmulatedLinks:
             return
         sender = message.sender if isinstance(message, Ping) else None
         if event.peer not in self._below or sender is not None:
-            kind = self._kind_from(sender)
+            kind = self._find_link_kind(sender)
             if kind is not None:
-                self._connect(event, kind, self._config_from(sender or "", kind))
+                self._connect(event, kind, self._find_link_config(sender or "", kind))
         if (below := self._below.get(event.peer)) is not None:
             below.heard_at_s = event.at_s
 
-    def _kind_from(self, sender: str | None) -> str | None:
+    def _find_link_kind(self, sender: str | None) -> str | None:
         topology = self._config.topology
-        is_direct = topology.has_direct_route and sender is not None and sender not in topology.names("edge")
+        is_direct = topology.has_direct_route and sender is not None and sender not in topology.list_names("edge")
         if is_direct:
             return "uplink"
         return _BELOW.get(self._config.tier)
@@ -105,11 +105,11 @@ class EmulatedLinks:
         elif below is None or below.config is not config:
             # nodes that reconnect have new ids, so old ones would accumulate
             self._below = {peer: one for peer, one in self._below.items() if event.at_s - one.heard_at_s < FORGOTTEN_AFTER_S}
-            link = EmulatedLink(config.down_rate, line_of(config), kind, "down", self._config.topology.telemetry_period_s)
+            link = EmulatedLink(config.down_rate, make_line(config), kind, "down", self._config.topology.telemetry_period_s)
             link.restart(*self._episode)
             self._below[event.peer] = _Below(kind, link, config)
 
-    def arrives_at_s(self, send: Send, at_s: float) -> float:
+    def schedule_arrival_s(self, send: Send, at_s: float) -> float:
         """When a message that is sent now arrives; now if its link is real, and for the messages that start or resume an episode."""
         if send.target == "down":
             below = self._below.get(send.peer)
@@ -133,7 +133,7 @@ class EmulatedLinks:
             if link is not None:
                 link.restart(start.seed, start.zero_s, start.client)
 
-    def moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
+    def report_moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
         """Emulate the kernel before a Tick: a "moving" event for each peer whose tick is due and to which a slow payload moves."""
         return [
             ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
@@ -144,6 +144,6 @@ class EmulatedLinks:
         ]
 
 
-def line_of(link: LinkConfig) -> Line:
+def make_line(link: LinkConfig) -> Line:
     """The initial state of one direction of a link, with its delay, jitter and loss."""
     return Line(delay_s=link.delay_s, jitter_s=link.jitter_s, loss=link.loss)

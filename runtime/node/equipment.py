@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from drlctl.runtime.host.limits import describe_processor, usable_cores
-from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.host.limits import count_usable_cores, describe_processor
+from drlctl.runtime.inference.batch_cost import find_fixed_fractions
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.keys.keyring import Keyring, keys_dir
+from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision
@@ -21,20 +21,20 @@ from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.training.common.invitations import read_invitation
 
 
-def edge_trust(config: NodeConfig) -> Callable[[str], bool]:
+def make_edge_trust(config: NodeConfig) -> Callable[[str], bool]:
     """A function that tells whether the node may use the edge at an address that another node has named."""
-    return partial(trusts_edge, _keyring(config))
+    return partial(trusts_edge, _open_keyring(config))
 
 
-def _keyring(config: NodeConfig) -> Keyring | None:
+def _open_keyring(config: NodeConfig) -> Keyring | None:
     """The node's keyring; None if it uses no keys. A device can have keys for its edges even if it listens without keys."""
     has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
     if has_keys:
-        return Keyring(Path(config.keys or keys_dir()))
+        return Keyring(Path(config.keys or get_keys_dir()))
     return None
 
 
-def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
+def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
     """Assemble the equipment of a live node. `first`: the release with which the node starts. Raises InvalidConfig."""
     batching = config.topology.tier(config.tier).batching
     copied = first.models if first is not None else ()
@@ -45,11 +45,12 @@ def equipment_of(config: NodeConfig, provision: Provision, fallback: Fallback | 
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits)
     return Equipment(
         models=models,
-        fixed_fractions=fractions or {name: fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},
+        fixed_fractions=fractions
+        or {name: find_fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},
         release=release,
         fallback=fallback,
-        trusts=edge_trust(config),
-        read_invitation=partial(read_invitation, _keyring(config)),
+        trusts=make_edge_trust(config),
+        read_invitation=partial(read_invitation, _open_keyring(config)),
         processor=describe_processor(),
-        host_cores=usable_cores(),
+        host_cores=count_usable_cores(),
     )

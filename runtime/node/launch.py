@@ -14,7 +14,7 @@ from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
-from drlctl.runtime.node.config import NodeConfig, node_configs
+from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
@@ -45,14 +45,14 @@ class RunningNodes:
     @property
     def device_address(self) -> str:
         """Address of the first device, for clients."""
-        return self._first("device")
+        return self._find_first_address("device")
 
     @property
     def edge_address(self) -> str:
         """Address of the first edge, for devices."""
-        return self._first("edge")
+        return self._find_first_address("edge")
 
-    def _first(self, tier: str) -> str:
+    def _find_first_address(self, tier: str) -> str:
         return next(self.addresses[name] for name, config in self._configs.items() if config.tier == tier)
 
     @property
@@ -154,7 +154,7 @@ def launch_nodes(
             training=training or TrainingAccess(),
             exit_with_parent=True,
         )
-        for config in node_configs(device, num_devices):
+        for config in make_node_configs(device, num_devices):
             nodes.start(config, config.upstream)
     except BaseException:
         nodes.stop()

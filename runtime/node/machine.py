@@ -16,7 +16,7 @@ from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import NOBODY, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, client_of
+from drlctl.runtime.messages import NOBODY, ServiceQuery, StartEpisode, StatusReport, TrainingMessage, extract_client
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, UNREACHED, Condition
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.node.releases import HeldRelease, Releases
@@ -25,14 +25,14 @@ from drlctl.runtime.protocol.clients import Clients, KnownClient
 from drlctl.runtime.protocol.episode_start import EpisodeStarts
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels, Identity
-from drlctl.runtime.protocol.peers.contention import mean_jobs
+from drlctl.runtime.protocol.peers.contention import compute_mean_jobs
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.recent_faults import RecentFaults
-from drlctl.runtime.protocol.reports.state_notes import StateNotes, fault_note
+from drlctl.runtime.protocol.reports.state_notes import StateNotes, make_fault_note
 from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Lost
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
@@ -85,9 +85,9 @@ class NodeMachine:
         """Process an event that the owning device or server does not handle itself, and return its effects."""
         match event:
             case Received(source="down"):
-                return [*self._from_below(event)]
+                return [*self._handle_from_below(event)]
             case Received():
-                return self._from_peer(event)
+                return self._handle_from_peer(event)
             case events.Tick():
                 return self._on_tick(event)
             case events.Computed():
@@ -107,27 +107,27 @@ class NodeMachine:
                 return self._on_undelivered(event)
             case events.NotUnderstood():
                 self.counters["malformed"] += 1
-                return [*self._other_versions.add(event.sender, self._name_of(event), event.error, event.at_s)]
+                return [*self._other_versions.add(event.sender, self._name_sender(event), event.error, event.at_s)]
             case events.Stop():
                 self.is_stopping = True
                 return [*self.down.leave()]
         self.counters["malformed" if isinstance(event, events.Rejected) else "unexpected"] += 1
         return []
 
-    def _name_of(self, event: events.NotUnderstood) -> str:
+    def _name_sender(self, event: events.NotUnderstood) -> str:
         if event.source == "down":
             return event.sender or "a client or a node below"
         above = "edge" if self.identity.tier == "device" else "cloud"
         return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
 
-    def _from_below(self, event: Received) -> list[Instruction]:
+    def _handle_from_below(self, event: Received) -> list[Instruction]:
         match message := event.message:
             case messages.Ping():
                 self.down.is_node(event.peer, event.at_s)
-                load = self.down.others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
-                share = self.down.others_share(event.peer, event.at_s)
-                pong = self.pong(message.sequence, event.at_s, load, share, self.down.num_others(event.peer, event.at_s))
-                return [self.down.control(event.peer, pong)]
+                load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
+                share = self.down.compute_others_share(event.peer, event.at_s)
+                pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))
+                return [self.down.send_control(event.peer, pong)]
             case messages.Leaving():
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
@@ -178,7 +178,7 @@ class NodeMachine:
 
     # ------------------------------------------------------------ peers
 
-    def _from_peer(self, event: Received) -> list[Effect]:
+    def _handle_from_peer(self, event: Received) -> list[Effect]:
         peer = self.peers.by_name.get(event.peer)
         if peer is None or event.source != "up":
             self.counters["unexpected"] += 1
@@ -186,7 +186,7 @@ class NodeMachine:
         message = event.message
         if peer not in self.peers.active:
             return []
-        peer.connection.heard(event.at_s)
+        peer.connection.note_message(event.at_s)
         match message:
             case messages.Pong():
                 if peer.on_pong(message, event.at_s):
@@ -201,7 +201,7 @@ class NodeMachine:
             case messages.Leaving():
                 peer.connection.on_leaving()
             case messages.EpisodeStarted():
-                self.episodes.started(peer.name, message)
+                self.episodes.note_started(peer.name, message)
                 return [*self.episodes.answer()]
             case _ if peer is self.peers.above and isinstance(message, TrainingMessage):
                 return [*self.training.on_message(event)]
@@ -216,7 +216,7 @@ class NodeMachine:
         peer = self.peers.by_name.get(event.peer)
         if peer is None or peer not in self.peers.active:
             return []
-        peer.connection.changed(event)
+        peer.connection.note_change(event)
         if peer.connection.is_reachable:
             return []
         return self._on_unreachable(peer, event.at_s)
@@ -227,7 +227,7 @@ class NodeMachine:
         if peer is self.peers.above:
             out += self.training.on_upstream_lost(at_s)
         else:
-            self.episodes.lost(peer.name)
+            self.episodes.note_lost(peer.name)
             out += self.episodes.answer()
         for task in list(peer.held.values()):
             peer.abandon(task.request_id)
@@ -240,7 +240,7 @@ class NodeMachine:
             return []
         holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
         (self.peers.up if holder is None else holder.connection).forget(event.request_id)
-        if event.request_id >= 0 and client_of(event.request_id) == NOBODY:
+        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:
             return [*self.training.on_undelivered(event.request_id, event.at_s)]
         for peer in self.peers.active:
             if (task := peer.release(event.request_id)) is not None:
@@ -292,11 +292,11 @@ class NodeMachine:
         found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
         self.condition = Condition(self.identity.instance, of_process.membership, found)
 
-    def telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
+    def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable nodes above."""
-        return (self.own_telemetry(at_s), *(self.peers.up.telemetry(at_s) if self.peers.up is not None else ()))
+        return (self.make_own_telemetry(at_s), *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()))
 
-    def own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
+    def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
         """The node's report about itself."""
         return messages.NodeTelemetry(
             tier=self.identity.tier,
@@ -304,13 +304,13 @@ class NodeMachine:
             num_waiting=self.scheduler.num_waiting,
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters["overruns"],
-            tenants=self.scheduler.backlogs(),
-            pace=self.scheduler.pace.least(at_s),
+            tenants=self.scheduler.list_backlogs(),
+            pace=self.scheduler.pace.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
             cores=self._own_speeds.cores,
             speeds=self._own_speeds.speeds,
-            mean_jobs=mean_jobs(self.down.jobs, at_s),
+            mean_jobs=compute_mean_jobs(self.down.jobs, at_s),
             batch_gain=self.scheduler.batch_gain,
             time_factor=self.identity.time_factor,
         )
@@ -320,13 +320,20 @@ class NodeMachine:
         """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
         return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
 
-    def pong(self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0) -> messages.Pong:
+    def make_pong(
+        self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0
+    ) -> messages.Pong:
         """The answer to the ping with this number."""
         up = self.peers.up
-        links = up.link_views(at_s) if up is not None else ()
+        links = up.list_link_views(at_s) if up is not None else ()
         shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
         return messages.Pong(
-            sequence=sequence, nodes=self.telemetry(at_s), links=links, others_load=others_load, others_shares=shares, num_others=num_others
+            sequence=sequence,
+            nodes=self.collect_telemetry(at_s),
+            links=links,
+            others_load=others_load,
+            others_shares=shares,
+            num_others=num_others,
         )
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
@@ -340,14 +347,14 @@ class NodeMachine:
             processor=self.identity.processor,
             deadline_s=self.limits.deadline_s,
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
-            telemetry=self.telemetry(at_s),
-            links=self.peers.up.link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
-            counters={**self.counters, **self.cache.counters()},
+            telemetry=self.collect_telemetry(at_s),
+            links=self.peers.up.list_link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),
+            counters={**self.counters, **self.cache.get_counters()},
             models=self.models.names,
             providers=self._providers,
             stopping=self.is_stopping,
             software=SOFTWARE_VERSION,
-            upgrades=self._other_versions.sentences(at_s),
+            upgrades=self._other_versions.list_sentences(at_s),
             release=self.releases.view,
             condition=self.condition,
         )
@@ -360,7 +367,7 @@ class NodeMachine:
         If no other client is present, the state that clients share is reset too. The second result tells whether it was.
         """
         client.asked_at_s = -math.inf
-        for task in [task for task in self.pipeline.tasks.values() if client_of(task.request_id) == client.number]:
+        for task in [task for task in self.pipeline.tasks.values() if extract_client(task.request_id) == client.number]:
             self.pipeline.remove(task)
         self.scheduler.drop_client(client.number)
         self.cache.forget(client.number)
@@ -377,16 +384,16 @@ class NodeMachine:
     def on_fault(self, event: Event, exc: Exception) -> list[Instruction]:
         """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no answer is possible."""
         self.counters["faults"] += 1
-        note = fault_note(event, exc)
+        note = make_fault_note(event, exc)
         if isinstance(event, events.Tick | events.TrainerDone):
             return [note, *self.training.abandon()]
         if not isinstance(event, Received) or event.source != "down":
             return [note]
-        answer = _fault_answer(event.message)
-        return [note, events.CutOff(peer=event.peer) if answer is None else self.down.control(event.peer, answer)]
+        answer = _make_fault_answer(event.message)
+        return [note, events.CutOff(peer=event.peer) if answer is None else self.down.send_control(event.peer, answer)]
 
 
-def _fault_answer(message: messages.Message) -> messages.Message | None:
+def _make_fault_answer(message: messages.Message) -> messages.Message | None:
     """The answer to a message that caused an error; None if its sender expects none."""
     request_id = getattr(message, "request_id", None)
     if not isinstance(request_id, int):

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import Decision, Failure, Result, Span, Status
-from drlctl.runtime.protocol.admission import refusal_if_late
+from drlctl.runtime.protocol.admission import refuse_if_late
 from drlctl.runtime.protocol.events import Computed, Inspected, Received, Run, RunBatch
-from drlctl.runtime.protocol.identity import Identity, other_version_text
+from drlctl.runtime.protocol.identity import Identity, describe_other_version
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
@@ -27,7 +27,7 @@ from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
-from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes
+from drlctl.runtime.transport.frames import HEADER_BYTES, count_frame_bytes
 
 TOO_LATE = Refusal(reason="wait", message="the request has waited too long to be answered in time")
 
@@ -50,10 +50,10 @@ class Pipeline:
     def __post_init__(self) -> None:
         self.usage = TenantUsage(self.identity.tenancy, self.identity.max_input_bytes)
 
-    def no_room(self, tenant: str, payload: Payload) -> str | None:
+    def explain_no_room(self, tenant: str, payload: Payload) -> str | None:
         """The reason for a refusal if the tenant has no memory for another input; else None. A tenant's only input always fits."""
-        used = self.usage.of(tenant)
-        if not used.num_bytes or used.num_bytes + num_bytes(payload.frames) <= used.max_bytes:
+        used = self.usage.get_usage(tenant)
+        if not used.num_bytes or used.num_bytes + count_frame_bytes(payload.frames) <= used.max_bytes:
             return None
         self.counters["refused_memory"] += 1
         if len(self.identity.tenancy.tenants) == 1:
@@ -64,7 +64,7 @@ class Pipeline:
 
     def accept(self, task: Task) -> None:
         """Take a task. From now on it ends by its deadline."""
-        task.input_bytes = num_bytes(task.payload.frames)
+        task.input_bytes = count_frame_bytes(task.payload.frames)
         task.hosted.used_at_s = task.arrived_at_s
         self.hold(task)
         self.counters["requests"] += 1
@@ -73,14 +73,14 @@ class Pipeline:
     def hold(self, task: Task) -> None:
         """Put a task among the unfinished ones. It replaces the other attempt of a hedged request."""
         if task.request_id not in self.tasks:
-            self.usage.of(task.tenant).add(task.input_bytes)
+            self.usage.get_usage(task.tenant).add(task.input_bytes)
         self.tasks[task.request_id] = task
 
     def _release(self, task: Task) -> None:
         del self.tasks[task.request_id]
-        self.usage.of(task.tenant).remove(task.input_bytes)
+        self.usage.get_usage(task.tenant).remove(task.input_bytes)
 
-    def inspected(self, event: Inspected) -> Task | None:
+    def record_inspection(self, event: Inspected) -> Task | None:
         """Store the result of an inspection, such as the fingerprint, in its task, and return the task; None if it has ended."""
         task = self.tasks.get(event.request_id)
         if task is None or task.state != "inspecting" or task.payload is not event.payload:
@@ -107,7 +107,7 @@ class Pipeline:
         """Compute this node's stages, if the decision gives it any. Encode the tensors if needed. Else pass the work up unchanged."""
         task.state = "queued"
         manifest = task.hosted.manifest
-        start, stop = manifest.stage_range(decision, self.identity.tier)
+        start, stop = manifest.get_stage_range(decision, self.identity.tier)
         if start == stop and is_encoded(task.payload, decision, manifest):
             refusal = self.scheduler.count_passing(task, at_s)
             if refusal is not None:
@@ -125,14 +125,14 @@ class Pipeline:
             job, late = self.scheduler.start_next(self.tasks, at_s)
             if job is not None:
                 out.append(job)
-                self._started(job, at_s)
+                self._mark_started(job, at_s)
             for request_id in late:
                 out += self.refuse(self.tasks[request_id], TOO_LATE)
             if job is None:
                 break
         return out
 
-    def _started(self, job: Run | RunBatch, at_s: float) -> None:
+    def _mark_started(self, job: Run | RunBatch, at_s: float) -> None:
         rows = job.rows if isinstance(job, RunBatch) else (job,)
         if len(rows) > 1:
             self.counters["batches"] += 1
@@ -161,35 +161,37 @@ class Pipeline:
             self.remove(task)
             return [Finished(task, event.payload, event.exit)]
         task.unsure = event.unsure if self.identity.tier == "device" else None
-        _, stop = task.hosted.manifest.stage_range(task.decision, self.identity.tier)
+        _, stop = task.hosted.manifest.get_stage_range(task.decision, self.identity.tier)
         return self._pass_up(task, task.decision, stop, event.payload, at_s)
 
     # ------------------------------------------------------------ the stages of other nodes
 
     def _pass_up(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> list[Effect]:
-        above = self.peers.of(task)
+        above = self.peers.find_peer(task)
         if above is None or not above.connection.takes_work:
             return [Lost(task, f"the {self.identity.tier} has no reachable node above it for stage {stage}")]
         version = task.hosted.version
-        other = above.connection.other_version(task.model, version, with_cloud=task.last_server == "cloud")
+        other = above.connection.find_other_version(task.model, version, with_cloud=task.last_server == "cloud")
         if other is not None:
             self.counters["other_version"] += 1
-            return [Lost(task, other_version_text(f"the {other.tier}", task.model, other.versions[task.model], version))]
+            return [Lost(task, describe_other_version(f"the {other.tier}", task.model, other.versions[task.model], version))]
         if self.identity.tier == "edge":
             above.connection.count_job(payload, at_s)
-        if self.identity.tenancy.admission and (refusal := self._late_on_link(task, decision, payload, above.connection, at_s)):
+        if self.identity.tenancy.admission and (refusal := self._refuse_if_link_late(task, decision, payload, above.connection, at_s)):
             return [self.withhold(task, refusal)]
         return [above.send(task, decision, stage, payload, at_s)]
 
-    def _late_on_link(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
+    def _refuse_if_link_late(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long for the link to the node above."""
-        needed_s = up.sending_s(num_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.time_above_s(task.hosted, decision, up)
-        return refusal_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
+        needed_s = up.estimate_sending_s(count_frame_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.estimate_time_above_s(
+            task.hosted, decision, up
+        )
+        return refuse_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
         """Finish the task for which a peer has sent a result."""
         peer.connection.on_result(result, event.num_bytes, event.at_s)
-        task = peer.answered(result)
+        task = peer.match_answer(result)
         if task is None:
             self.counters["late_results"] += 1
             return []
@@ -198,18 +200,18 @@ class Pipeline:
         task.answered_at_s = event.at_s
         task.returned_bytes = event.num_bytes
         is_direct = self.identity.tier == "device" and peer.connection.leads_to_cloud
-        task.upstream_spans = _without_edge(result.spans) if is_direct else result.spans
+        task.upstream_spans = _insert_edge_span(result.spans) if is_direct else result.spans
         self._release(task)
         return [Finished(task, event.payload, result.exit)]
 
     def on_failure(self, peer: Peer, failure: Failure, at_s: float) -> list[Effect]:
         """Handle a peer's failure. The task is usually Lost, so that the owner may try another way, but fails if its input was bad."""
-        task = peer.answered(failure)
+        task = peer.match_answer(failure)
         if task is None or task.decision is None:
             return []
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
-            peer.breakers.failed(task.last_server, at_s, is_lost=is_lost)
+            peer.breakers.note_failure(task.last_server, at_s, is_lost=is_lost)
         if failure.status != "bad_input" or task.state == "overdue":
             return [Lost(task, failure.message, failure.status)]
         return self.fail(task, failure.status, failure.message)
@@ -223,7 +225,7 @@ class Pipeline:
             task = self.tasks.get(heapq.heappop(self._deadlines)[1])
             if task is not None and task.expires_at_s <= at_s:
                 self.remove(task)
-                out.append(Failed(task, "deadline", f"deadline passed {task.whereabouts(self.identity.tier)}"))
+                out.append(Failed(task, "deadline", f"deadline passed {task.describe_place(self.identity.tier)}"))
         return out
 
     @property
@@ -259,7 +261,7 @@ class Pipeline:
             peer.abandon(task.request_id)
 
 
-def _without_edge(spans: tuple[Span, ...]) -> tuple[Span, ...]:
+def _insert_edge_span(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     """Put the span of an edge that takes no time before the cloud's span, for a result that came straight from the cloud."""
     if spans:
         return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0])

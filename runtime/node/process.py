@@ -28,10 +28,10 @@ from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.host.signals import Terminated, stopping_on_signals
+from drlctl.runtime.host.signals import Terminated, stop_on_signals
 from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.keys.keyring import Keyring, keys_dir
+from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
@@ -39,7 +39,7 @@ from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.equipment import edge_trust, equipment_of
+from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
 from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.cache_copier import CacheCopier
@@ -53,7 +53,7 @@ from drlctl.runtime.protocol.events import Event, Instruction
 from drlctl.runtime.protocol.peers.cloud_choice import CloudChoice
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
-from drlctl.runtime.text import printable_block
+from drlctl.runtime.text import make_printable_block
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.local_link import LocalLink
@@ -112,14 +112,14 @@ class NodeLoop:
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
             self.local = stack.enter_context(closing(LocalLink(wake)))
-            self._browser = stack.enter_context(closing(Browser(edge_trust(config), wake))) if config.discover else None
-            self._keyring = Keyring(Path(config.keys or keys_dir())) if config.edges_in_keyring else None
+            self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake))) if config.discover else None
+            self._keyring = Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
             provision = Provision(config)
             self._engines = provision.engines
             self._releases = ReleaseLoader(config, context, provision, policies, wake, configurator)
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
-            equipment = equipment_of(config, provision, fallback, self._releases.first())
+            equipment = build_equipment(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:
                 config = msgspec.structs.replace(
                     config, topology=msgspec.structs.replace(config.topology, compute_power=self._releases.power)
@@ -131,7 +131,7 @@ class NodeLoop:
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             self._start_computing(stack)
             self._inspector = stack.enter_context(closing(Inspector(wake)))
-            self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.busy_s, config.training)))
+            self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.get_busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._copier = stack.enter_context(closing(CacheCopier(context, wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
@@ -188,9 +188,9 @@ class NodeLoop:
         if self._num_stops or isinstance(error, Terminated | KeyboardInterrupt):
             self._releases.record.stop()
 
-    def providers(self) -> dict[str, tuple[str, ...]]:
+    def list_providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
-        return {f"{name}/{variant}": used for name, engine in self._in_use.items() for variant, used in engine.providers().items()}
+        return {f"{name}/{variant}": used for name, engine in self._in_use.items() for variant, used in engine.list_providers().items()}
 
     @property
     def _in_use(self) -> dict[str, Engine]:
@@ -209,8 +209,8 @@ class NodeLoop:
         return condition
 
     def _follow_membership(self, at_s: float) -> None:
-        if self._keyring is not None and self._keyring.edges() != self._in_keyring:
-            self._in_keyring = self._keyring.edges()
+        if self._keyring is not None and self._keyring.list_edges() != self._in_keyring:
+            self._in_keyring = self._keyring.list_edges()
             self._tell_edges()
         if self._configurator is None:
             return
@@ -224,7 +224,7 @@ class NodeLoop:
         """The number of workers: as set by the site, else the most that any model can use on its backend or on this host's cores."""
         cores = self.machine.node.identity.cores
         useful = [(engine.concurrency or Concurrency(cores)).num_workers for engine in self._in_use.values()]
-        return self._config.topology.machine(self._config.tier, self._config.name).cores or max(useful, default=cores)
+        return self._config.topology.get_machine(self._config.tier, self._config.name).cores or max(useful, default=cores)
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once. Signal handlers and threads may call it."""
@@ -283,7 +283,7 @@ class NodeLoop:
         else:
             for event in self._sockets.read(endpoint):
                 if isinstance(event, events.Received):
-                    self._links.received(event)
+                    self._links.note_message(event)
                 self._handle(event)
                 self._take(self._worker.done)  # between messages too, so that no worker idles
 
@@ -306,7 +306,7 @@ class NodeLoop:
         wants_speeds = at_s >= self._next_speeds_s and self._config.tier != "device"
         if not (is_new_second or wants_speeds or at_s >= self.machine.next_tick_at_s):
             return
-        for event in (*self._sockets.moving(at_s), *self._links.moving(self.machine.node.peers.active, at_s)):
+        for event in (*self._sockets.report_moving(at_s), *self._links.report_moving(self.machine.node.peers.active, at_s)):
             self._handle(event)
         speeds = None
         if at_s >= self._next_speeds_s:
@@ -314,7 +314,7 @@ class NodeLoop:
             node = self.machine.node
             is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
             is_needed = node.down.is_needed(at_s) or (self._config.tier == "device" and node.counters["requests"] > 0)
-            speeds = self._meter.speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
+            speeds = self._meter.report_speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
         if not is_new_second:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
@@ -323,12 +323,12 @@ class NodeLoop:
         self._follow_membership(at_s)
         self._releases.tick(at_s)
         if self._browser is not None:
-            self._browser.has_edge = len(self.machine.node.telemetry(at_s)) > 1
+            self._browser.has_edge = len(self.machine.node.collect_telemetry(at_s)) > 1
         self._handle(
             events.Tick(
                 at_s=at_s,
-                memory_bytes=peak_memory_bytes(),
-                providers=self.providers(),
+                memory_bytes=read_peak_memory_bytes(),
+                providers=self.list_providers(),
                 speeds=speeds,
                 traffic_bytes=self._sockets.count_traffic(),
                 condition=condition,
@@ -358,7 +358,7 @@ class NodeLoop:
     def _perform(self, instruction: Instruction, at_s: float) -> None:
         match instruction:
             case events.Send():
-                if (arrives_at_s := self._links.arrives_at_s(instruction, at_s)) > at_s:
+                if (arrives_at_s := self._links.schedule_arrival_s(instruction, at_s)) > at_s:
                     self._delays.hold(instruction, arrives_at_s)
                 else:
                     self._send(instruction)
@@ -404,7 +404,7 @@ class NodeLoop:
             self._handle(events.Undelivered(target=send.target, request_id=send.request_id, at_s=time.perf_counter()))
 
 
-def peak_memory_bytes() -> int:
+def read_peak_memory_bytes() -> int:
     """Peak resident set size of this process; 0 if it cannot be read, for example because too many files are open.
 
     It is read from /proc if possible, because getrusage also counts the process before exec, which is the launcher.
@@ -437,7 +437,7 @@ def run_node(
     require_posix()
     if config.training.networks:
         import_from_here(last=True)
-    with NodeLoop(config, fallback, on_status, on_outcome, policies, configurator) as node, stopping_on_signals(node.stop):
+    with NodeLoop(config, fallback, on_status, on_outcome, policies, configurator) as node, stop_on_signals(node.stop):
         if on_ready is not None:
             on_ready(node.address, node.machine.node.models.versions.keys(), node.local)
         ready = {
@@ -447,7 +447,7 @@ def run_node(
             "address": node.address,
             "http": http or None,
             "pid": os.getpid(),
-            "providers": node.providers(),
+            "providers": node.list_providers(),
         }
         with suppress(OSError):  # it may go to a full disk
             sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
@@ -468,5 +468,5 @@ def main(argv: list[str] | None = None) -> int:
     try:
         return run_node(load_node_config(parser.parse_args(argv).config))
     except DrlctlError as exc:
-        sys.stderr.write(f"error: {printable_block(str(exc))}\n")
+        sys.stderr.write(f"error: {make_printable_block(str(exc))}\n")
         return exc.exit_code

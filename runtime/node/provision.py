@@ -12,9 +12,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel
 from drlctl.runtime.errors import PeerLost
-from drlctl.runtime.files import cache_dir
-from drlctl.runtime.host.limits import usable_cores
-from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.files import get_cache_dir
+from drlctl.runtime.host.limits import count_usable_cores
+from drlctl.runtime.inference.batch_cost import find_fixed_fractions
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Message
 from drlctl.runtime.node.config import NodeConfig
@@ -32,8 +32,8 @@ class Provision:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._machine = config.topology.machine(config.tier, config.name)
-        self.store = ArtifactStore(Path(config.store_dir or cache_dir() / "fetched"), config.store_bytes)
+        self._machine = config.topology.get_machine(config.tier, config.name)
+        self.store = ArtifactStore(Path(config.store_dir or get_cache_dir() / "fetched"), config.store_bytes)
         engines = [self._load(Path(folder)) for folder in config.model_dirs]
         self.engines = {engine.manifest.model: engine for engine in engines}
         """The engines by `HostedModel.key`. The thread that loads releases adds to them."""
@@ -47,7 +47,7 @@ class Provision:
         Raises the errors of `fetch_file` and of Engine.
         """
         config = self._config
-        is_hurried = session is None and config.tier != "device" and not config.topology.emulation_notice()
+        is_hurried = session is None and config.tier != "device" and not config.topology.describe_emulation()
         for file in list_files(manifest, config.tier):
             if not is_hurried or file != manifest.variants[manifest.full_variant].weights:  # the engine verifies those next
                 fetch_file(session, file, self.store)
@@ -57,13 +57,13 @@ class Provision:
         engine = self._load(StoredModel(manifest, self.store), is_hurried=is_hurried)
         if manifest.pictures is not None:
             load_formats()
-        fractions = fixed_fractions(engine, self._machine.batching, self._config.tier)
+        fractions = find_fixed_fractions(engine, self._machine.batching, self._config.tier)
         return ModelCopied(key=key, manifest=manifest, fixed_fractions=fractions), engine
 
     def _load(self, source: Path | StoredModel, *, is_hurried: bool = False) -> Engine:
-        engine = Engine(source, self._machine.provider_order, self._machine.threads_on(usable_cores()), self._config.backend)
+        engine = Engine(source, self._machine.provider_order, self._machine.choose_threads(count_usable_cores()), self._config.backend)
         if is_hurried:
-            engine.load(engine.manifest.full_variant, *engine.manifest.largest_segment(self._config.tier))
+            engine.load(engine.manifest.full_variant, *engine.manifest.find_largest_segment(self._config.tier))
         elif self._config.preload:
             engine.preload(self._config.tier)
         return engine

@@ -27,12 +27,12 @@ from drlctl.runtime.messages import (
     StatusReport,
     Work,
 )
-from drlctl.runtime.messages.common import local_id, request_id_of
+from drlctl.runtime.messages.common import extract_request_id, make_local_id
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.node.service import Service
 from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
-from drlctl.runtime.protocol.identity import HostedModel, other_version_text
+from drlctl.runtime.protocol.identity import HostedModel, describe_other_version
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -125,10 +125,10 @@ class ServerMachine:
 
     def _on_work(self, event: Received, work: Work) -> list[Effect]:
         node = self.node
-        request_id = local_id(node.clients.asking(event.peer, work.client, event.at_s).number, work.request_id)
+        request_id = make_local_id(node.clients.note_request(event.peer, work.client, event.at_s).number, work.request_id)
         out = self._accept(request_id, event, work)
-        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.queue(event.at_s))
-        return [node.down.control(event.peer, ack, request_id), *out]
+        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.measure_queue(event.at_s))
+        return [node.down.send_control(event.peer, ack, request_id), *out]
 
     def _accept(self, request_id: int, event: Received, work: Work) -> list[Effect]:
         node = self.node
@@ -139,7 +139,7 @@ class ServerMachine:
         hosted = node.models.held.get((model, work.version))
         if hosted is None and work.version and (self._controller or model in node.models.in_use):
             node.counters["other_version"] += 1
-            text = other_version_text(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version)
+            text = describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version)
             return self._refuse(request_id, event.peer, work, "peer_lost", text)
         try:
             hosted = hosted or node.models.find(model)
@@ -147,7 +147,7 @@ class ServerMachine:
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
             return self._refuse(request_id, event.peer, work, "bad_input", str(exc))
-        if (no_room := node.pipeline.no_room(work.tenant, event.payload)) is not None:
+        if (no_room := node.pipeline.explain_no_room(work.tenant, event.payload)) is not None:
             return self._refuse(request_id, event.peer, work, "overload", no_room)
         task = Task(
             request_id=request_id,
@@ -165,7 +165,7 @@ class ServerMachine:
             wants_objects=work.wants_objects,
         )
         at_s = event.at_s
-        node.down.count_work(task.sender, node.scheduler.load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)
+        node.down.count_work(task.sender, node.scheduler.estimate_load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)
         node.pipeline.accept(task)
         if node.cache.in_use and not task.fresh:
             return [node.cache.inspect(task, work.stage, node.identity.slowdown)]
@@ -173,14 +173,14 @@ class ServerMachine:
 
     def _refuse(self, request_id: int, peer: bytes, work: Work, status: Status, message: str) -> list[Effect]:
         failure = Failure(request_id=work.request_id, client=work.client, attempt=work.attempt, status=status, message=message)
-        return [self.node.down.control(peer, failure, request_id)]
+        return [self.node.down.send_control(peer, failure, request_id)]
 
     def _check(self, hosted: HostedModel, work: Work, payload: Payload) -> None:
         """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
         decision = work.decision
         manifest = hosted.manifest
         manifest.check(decision)
-        start, _ = manifest.stage_range(decision, self.node.identity.tier)
+        start, _ = manifest.get_stage_range(decision, self.node.identity.tier)
         if work.stage != start or start >= manifest.end(decision):
             raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
         if not is_encoded(payload, decision, manifest):
@@ -189,12 +189,12 @@ class ServerMachine:
 
     def _on_inspected(self, event: Inspected) -> list[Effect]:
         pipeline = self.node.pipeline
-        task = pipeline.inspected(event)
+        task = pipeline.record_inspection(event)
         if task is None or (decision := task.decision) is None:
             return []
         if event.error:
             return pipeline.fail(task, "bad_input", event.error)
-        start, _ = task.hosted.manifest.stage_range(decision, self.node.identity.tier)
+        start, _ = task.hosted.manifest.get_stage_range(decision, self.node.identity.tier)
         at_s = event.at_s
         return pipeline.recall(task, decision, start, at_s) or pipeline.run(task, decision, at_s)
 
@@ -208,7 +208,7 @@ class ServerMachine:
                 out.append(self._result(effect, at_s))
             elif isinstance(effect, Failed):
                 self.node.counters[f"failed_{effect.status}"] += 1
-                out.append(self._failure(effect))
+                out.append(self._send_failure(effect))
             elif isinstance(effect, Lost):
                 out += self._act(self.node.pipeline.fail(effect.task, effect.status, effect.message), at_s)  # the device may try elsewhere
             else:
@@ -220,23 +220,23 @@ class ServerMachine:
         self.node.counters["results"] += 1
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
         result = Result(
-            request_id=request_id_of(task.request_id),
+            request_id=extract_request_id(task.request_id),
             client=task.client,
             attempt=task.attempt,
             exit=finished.exit,
-            spans=(task.span(at_s), *task.upstream_spans),
+            spans=(task.make_span(at_s), *task.upstream_spans),
             reused=task.reused,
             reused_at=task.reused_at,
         )
-        return self.node.down.payload(task.sender, task.request_id, result, finished.logits)
+        return self.node.down.send_payload(task.sender, task.request_id, result, finished.logits)
 
-    def _failure(self, failed: Failed) -> Send:
+    def _send_failure(self, failed: Failed) -> Send:
         task = failed.task
         failure = Failure(
-            request_id=request_id_of(task.request_id),
+            request_id=extract_request_id(task.request_id),
             client=task.client,
             attempt=task.attempt,
             status=failed.status,
             message=failed.message,
         )
-        return self.node.down.control(task.sender, failure, task.request_id)
+        return self.node.down.send_control(task.sender, failure, task.request_id)

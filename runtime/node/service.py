@@ -56,7 +56,7 @@ class Service:
             note = Note(text="the service has moved", details={"to": target})
         else:
             note = Note(text="the edge takes devices again")
-        return [note, *(Send(target="down", peer=device, message=self._offer(0, at_s)) for device in self._users(at_s))]
+        return [note, *(Send(target="down", peer=device, message=self._make_offer(0, at_s)) for device in self._list_users(at_s))]
 
     def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:
         """Answer a device, an operator or another edge."""
@@ -65,20 +65,20 @@ class Service:
                 self.release(peer, at_s)
                 if query.used_by is not None:
                     self._devices[peer] = query.used_by, at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else 0.0)
-                return [Send(target="down", peer=peer, message=self._offer(query.request_id, at_s))]
+                return [Send(target="down", peer=peer, message=self._make_offer(query.request_id, at_s))]
             case CacheQuery():
-                answers = self._node.cache.since(query.after, at_s)
+                answers = self._node.cache.list_since(query.after, at_s)
                 data, last = write_page(answers)
                 page = CachePage(request_id=query.request_id, last=last or query.after, has_more=next(answers, None) is not None)
                 return [Send(target="down", peer=peer, message=page, payload=pack([data]))]
             case DevicesQuery():
-                names = tuple(self._users(at_s).values())
+                names = tuple(self._list_users(at_s).values())
                 report = DevicesReport(request_id=query.request_id, num_devices=len(names), devices=names[:MAX_NAMED])
                 return [Send(target="down", peer=peer, message=report)]
             case TakeOver():
                 return self._take_over(peer, query)
 
-    def _users(self, at_s: float) -> dict[bytes, str]:
+    def _list_users(self, at_s: float) -> dict[bytes, str]:
         """Peer -> name of each device that uses this edge."""
         return {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
 
@@ -88,14 +88,14 @@ class Service:
         while self._devices and at_s >= next(iter(self._devices.values()))[1]:
             del self._devices[next(iter(self._devices))]
 
-    def _offer(self, request_id: int, at_s: float) -> Offer:
+    def _make_offer(self, request_id: int, at_s: float) -> Offer:
         name = self._node.identity.name[:MAX_NAME_CHARS] or "edge"
         return Offer(
             request_id=request_id,
             name=name,
             instance=self._node.identity.instance or name,
             models=self._node.models.versions,
-            load=self._node.pong(0, at_s),
+            load=self._node.make_pong(0, at_s),
             stopping=self._node.is_stopping,
             moved_to=self.moved_to,
         )

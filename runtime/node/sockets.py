@@ -13,7 +13,7 @@ from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, No
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
-from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, traffic_bytes
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class NodeSockets:
     def __init__(self, context: Context, listen: str, permissions: Permissions, silence_s: float) -> None:
         """`silence_s`: the silence after which a peer counts as lost."""
         self._replace_after_s = silence_s + REPLACE_AFTER_S
-        self.router = context.router(listen)
+        self.router = context.open_router(listen)
         self.poller = Poller([self.router])
         self._context = context
         self._permissions = permissions
@@ -51,7 +51,9 @@ class NodeSockets:
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
         """Connect to a peer or a controller. Events have its `address`, even if another is used `instead`. Raises InvalidConfig."""
-        dealer = self._dealers[source, address] = self._context.dealer(instead or address.decode(), is_watched=True, counts_attempts=True)
+        dealer = self._dealers[source, address] = self._context.open_dealer(
+            instead or address.decode(), is_watched=True, counts_attempts=True
+        )
         self._addresses.add(dealer.address)
         for endpoint in dealer.endpoints:
             self._by_endpoint[endpoint] = _Outgoing(source, address, dealer)
@@ -113,23 +115,23 @@ class NodeSockets:
             for _ in range(DRAIN_MESSAGES):
                 if (received := self.router.recv()) is None:
                     return
-                yield self._event("down", *received)
+                yield self._make_event("down", *received)
         elif endpoint in self._by_endpoint:  # else an earlier event has closed it
             source, address, dealer = self._by_endpoint[endpoint]
-            change = dealer.next_change() if endpoint is dealer.monitor else None
+            change = dealer.read_change() if endpoint is dealer.monitor else None
             for _ in range(DRAIN_MESSAGES if change in (None, "closed") else 0):  # answers may have arrived before the end
                 if (frames := dealer.recv()) is None:
                     break
-                yield self._event(source, address, frames)
+                yield self._make_event(source, address, frames)
             if change in ("opened", "closed"):
                 yield ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter())
 
-    def moving(self, at_s: float) -> list[ConnectionChanged]:
+    def report_moving(self, at_s: float) -> list[ConnectionChanged]:
         """Look at all connections, and return an event for each that is moving a message."""
         moving = [key for key, dealer in self._dealers.items() if dealer.look(self._replace_after_s, at_s)]
         return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
 
-    def _event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:
+    def _make_event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:
         at_s = time.perf_counter()
         try:
             message, payload = unseal(frames)
@@ -141,9 +143,9 @@ class NodeSockets:
         except MalformedMessage as exc:
             log.debug("malformed message from %s: %s", source, exc)
             return Rejected(at_s=at_s)
-        refusal = self._permissions.refusal(source, message, self.router.sender if source == "down" else None)
+        refusal = self._permissions.find_refusal(source, message, self.router.sender if source == "down" else None)
         if not refusal:
-            return Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer)
+            return Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=at_s, peer=peer)
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))

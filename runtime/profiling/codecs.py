@@ -11,12 +11,12 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples, sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.inference.quality import make_answer_kind
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
-from drlctl.runtime.transport.frames import num_bytes, seal
+from drlctl.runtime.transport.frames import count_frame_bytes, seal
 
 TIMED_EXAMPLES = 40
 """Most examples on which bytes and times are measured.  Fewer are used if their tensors would exceed TIMED_BYTES."""
@@ -40,13 +40,13 @@ def profile_codecs(
     `losses`: codec -> share of the right answers that it makes wrong.
     Lossy codecs that are not in `losses` are tested on every example, at every cut.
     """
-    files = examples[SPLITS[0]].file_bytes() is not None
+    files = examples[SPLITS[0]].count_file_bytes() is not None
     every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)  # the cuts of a task are all alike
     cuts = {codec: [cut for cut in every if _applies(codec, cut, files=files)] for codec in codecs}
-    correct = {split: _correct(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
+    correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
     last = max((cut for found in cuts.values() for cut in found), default=0)
-    timed = [engine.tensors_at_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
+    timed = [engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
     inputs = slice(max(1, len(engine.manifest.models)))
     profiles = {}
     for codec in codecs:
@@ -54,7 +54,7 @@ def profile_codecs(
         seconds = np.zeros((2, len(measured.cut_bytes)))
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
-            sizes[cut] = round(float(np.mean([work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
+            sizes[cut] = round(float(np.mean([count_work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
             seconds[:, cut] = time_codec(codec, samples)
         sizes[inputs] = sizes[0]
         seconds[:, inputs] = seconds[:, :1]
@@ -84,29 +84,29 @@ def _applies(codec: str, cut: int, *, files: bool) -> bool:
     return cut > 0 or not files
 
 
-def work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:
+def count_work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:
     """Size of a Work message with the tensors of this cut, header included."""
     exit = len(manifest.exit_ends) - 1
     decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit, codec=codec)
     work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
-    return num_bytes(seal(work, pack(tensors, codec)))
+    return count_frame_bytes(seal(work, pack(tensors, codec)))
 
 
-def plain_bytes(manifest: Manifest, variant: str) -> tuple[int, ...]:
+def count_plain_bytes(manifest: Manifest, variant: str) -> tuple[int, ...]:
     """Size of a Work message without a codec at each cut."""
-    return tuple(work_bytes(manifest, variant, cut, _zeros(specs)) for cut, specs in enumerate(manifest.variants[variant].cuts))
+    return tuple(count_work_bytes(manifest, variant, cut, _make_zeros(specs)) for cut, specs in enumerate(manifest.variants[variant].cuts))
 
 
-def _zeros(specs: Sequence[TensorSpec]) -> Tensors:
+def _make_zeros(specs: Sequence[TensorSpec]) -> Tensors:
     return [np.zeros(spec.shape, dtype=spec.dtype) for spec in specs]
 
 
-def _correct(
+def _grade_answers(
     engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...], losses: Mapping[str, float]
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
     ends = engine.manifest.exit_ends
-    kind = kind_of(engine.manifest)
+    kind = make_answer_kind(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
     right = {codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy}
     for codec, loss in losses.items():
@@ -118,7 +118,7 @@ def _correct(
     last = max((cut for codec in tested for cut in cuts[codec]), default=0)
 
     def answer_example(index: int) -> None:
-        activations = engine.tensors_at_cuts(variant, examples.inputs(index), last)
+        activations = engine.run_to_cuts(variant, examples.inputs(index), last)
         for codec in tested:
             for cut in cuts[codec]:
                 decoded = unpack(pack(activations[cut], codec)).tensors

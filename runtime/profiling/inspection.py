@@ -26,13 +26,13 @@ LARGE_BYTES = 1 << 18
 
 def measure_lookup_s(inputs: Sequence[np.ndarray]) -> float:
     """Seconds for the fingerprint of one of these inputs as clients send them."""
-    return _inspection_s(inputs, digest=True)
+    return _time_inspection_s(inputs, digest=True)
 
 
 def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, file_for: Manifest | None = None) -> float:
     """Seconds for the thumbnail of one of these inputs; 0 if they are not pictures.  `file_for`: the model, if they are picture files."""
     try:
-        return _inspection_s(inputs, thumbnail_side=side, file_for=file_for)
+        return _time_inspection_s(inputs, thumbnail_side=side, file_for=file_for)
     except InvalidTensor:
         return 0.0
 
@@ -40,13 +40,13 @@ def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, file_for: Manif
 def measure_payload_lookup_s() -> tuple[float, float]:
     """(seconds for the fingerprint of any payload, additional seconds per byte), from a small and a large payload."""
     small_s, large_s = (
-        _inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True) for size in (SMALL_BYTES, LARGE_BYTES)
+        _time_inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True) for size in (SMALL_BYTES, LARGE_BYTES)
     )
     per_byte_s = max(0.0, large_s - small_s) / (LARGE_BYTES - SMALL_BYTES)
     return max(0.0, small_s - per_byte_s * SMALL_BYTES), per_byte_s
 
 
-def _inspection_s(inputs: Iterable[np.ndarray], **wanted: Any) -> float:
+def _time_inspection_s(inputs: Iterable[np.ndarray], **wanted: Any) -> float:
     """Shortest time to inspect one of the inputs with these options of `Inspect`. Raises InvalidInput."""
     jobs = (
         Inspect(request_id=0, payload=pack([each]), **{"digest": False, **wanted}) for each in itertools.islice(inputs, NUM_INSPECTIONS)

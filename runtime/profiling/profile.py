@@ -12,13 +12,13 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.losses import Evidence
-from drlctl.runtime.artifacts.manifest import segment_key
+from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
-from drlctl.runtime.newer_data import newer_file_text
+from drlctl.runtime.newer_data import describe_newer_file
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
@@ -38,12 +38,14 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     correct: dict[str, tuple[tuple[str, ...], ...]]
     """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for lossless codecs."""
 
-    def slowed(self, factors: Factors) -> CodecProfile:
+    def scale_times(self, factors: Factors) -> CodecProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
-        return msgspec.structs.replace(self, encode_s=slowed_times(self.encode_s, factors), decode_s=slowed_times(self.decode_s, factors))
+        return msgspec.structs.replace(
+            self, encode_s=scale_tier_times(self.encode_s, factors), decode_s=scale_tier_times(self.decode_s, factors)
+        )
 
 
-def slowed_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> dict[str, tuple[float, ...]]:
+def scale_tier_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> dict[str, tuple[float, ...]]:
     """Times by tier, multiplied by the tier's factor if it has one."""
     return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
 
@@ -86,7 +88,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     reconstruction_ssim: tuple[float, ...] = ()
     """Structural similarity between the input and the attacker's reconstruction: 1 for the input itself. Empty unless measured."""
     batch_fixed_fraction: float | None = None
-    """Share of a run's time that a batch takes only once (runtime/inference/batching.py, `affine_batch_s`); None: not measured."""
+    """Share of a run's time that a batch takes only once (runtime/inference/batching.py, `estimate_batch_s`); None: not measured."""
     exit_taken: dict[str, str] = {}
     """split -> a digit per example: the first exit with enough confidence, or the last. Empty if thresholds were not calibrated."""
     stage_joules: dict[str, tuple[float, ...]] = {}
@@ -94,7 +96,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     runs: dict[str, dict[str, StagesCost]] = {}
     """tier -> stages ("2-5") -> their cost together, from a table. Such a tier runs only stages that were measured together."""
 
-    def slowed(self, factors: Factors) -> VariantProfile:
+    def scale_times(self, factors: Factors) -> VariantProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
         runs = {
             tier: {key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
@@ -102,28 +104,28 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
         }
         return msgspec.structs.replace(
             self,
-            stage_s=slowed_times(self.stage_s, factors),
-            head_s=slowed_times(self.head_s, factors),
-            codecs={name: codec.slowed(factors) for name, codec in self.codecs.items()},
+            stage_s=scale_tier_times(self.stage_s, factors),
+            head_s=scale_tier_times(self.head_s, factors),
+            codecs={name: codec.scale_times(factors) for name, codec in self.codecs.items()},
             runs=runs,
         )
 
     def can_run(self, cuts: tuple[int, int], end: int) -> bool:
         """Whether every tier's part of the first `end` stages was measured there.  Without tables this is always so."""
         return all(
-            start == stop or (segment_key(start, stop) in self.runs[tier] if tier in self.runs else bool(self.stage_s.get(tier)))
-            for tier, start, stop in tier_stages(cuts, end)
+            start == stop or (name_segment(start, stop) in self.runs[tier] if tier in self.runs else bool(self.stage_s.get(tier)))
+            for tier, start, stop in list_tier_stages(cuts, end)
         )
 
     def compute_s(self, tier: str, start: int, stop: int) -> float:
         """Seconds of stages [start, stop) on a tier."""
         if tier in self.runs:
             if start < stop:
-                return self.runs[tier][segment_key(start, stop)].seconds
+                return self.runs[tier][name_segment(start, stop)].seconds
             return 0.0
         return sum(self.stage_s[tier][start:stop], 0.0)
 
-    def whole_s(self, tier: str) -> float:
+    def sum_whole_s(self, tier: str) -> float:
         """Seconds of all stages and the last head on a tier that has `stage_s`."""
         return sum(self.stage_s[tier]) + self.head_s[tier][-1]
 
@@ -135,15 +137,15 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     def joules(self, cuts: tuple[int, int], end: int) -> float:
         """Measured energy of the first `end` stages on all tiers that the table has energies of."""
         total = 0.0
-        for tier, start, stop in tier_stages(cuts, end):
+        for tier, start, stop in list_tier_stages(cuts, end):
             if tier in self.runs:
-                total += self.runs[tier][segment_key(start, stop)].joules if start < stop else 0.0
+                total += self.runs[tier][name_segment(start, stop)].joules if start < stop else 0.0
             else:
                 total += sum(self.stage_joules.get(tier, ())[start:stop])
         return total
 
 
-def tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, int], ...]:
+def list_tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, int], ...]:
     """(tier, start, stop) for each tier: its part of the first `end` stages."""
     p = min(cuts[0], end)
     q = min(cuts[1], end)
@@ -158,13 +160,13 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
     decode_s: dict[str, tuple[float, float]]
     """tier -> (seconds for any file, additional seconds per byte) of decoding there, emulated slowdown included."""
 
-    def mean_bytes(self, split: str) -> float:
+    def compute_mean_bytes(self, split: str) -> float:
         """Mean size of the split's files."""
         return float(np.mean(self.num_bytes[split]))
 
-    def slowed(self, factors: Factors) -> FileProfile:
+    def scale_times(self, factors: Factors) -> FileProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
-        return msgspec.structs.replace(self, decode_s=slowed_times(self.decode_s, factors))
+        return msgspec.structs.replace(self, decode_s=scale_tier_times(self.decode_s, factors))
 
 
 class LinkProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -290,28 +292,28 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     evidence: dict[str, Evidence] | None = None
     """As in the manifest."""
 
-    def slowed(self, factors: Factors) -> Profile:
+    def scale_times(self, factors: Factors) -> Profile:
         """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""
         replace = msgspec.structs.replace
         device = factors.get("device", 1.0)
         edge = factors.get("edge", 1.0)
         return replace(
             self,
-            variants={name: info.slowed(factors) for name, info in self.variants.items()},
+            variants={name: info.scale_times(factors) for name, info in self.variants.items()},
             machines={tier: replace(one, full_model_s=one.full_model_s * factors.get(tier, 1.0)) for tier, one in self.machines.items()},
-            files=self.files and self.files.slowed(factors),
+            files=self.files and self.files.scale_times(factors),
             lookup_s=self.lookup_s * device,
             thumbnail_s=self.thumbnail_s * device,
             edge_lookup_s=self.edge_lookup_s * edge,
             edge_lookup_s_per_byte=self.edge_lookup_s_per_byte * edge,
         )
 
-    def cores(self, topology: Topology, tier: Tier, node: str = "") -> Cores:
+    def find_cores(self, topology: Topology, tier: Tier, node: str = "") -> Cores:
         """The cores of a tier's default machine, or of one node. The topology's values take precedence over the measured ones."""
-        config = topology.machine(tier, node)
+        config = topology.get_machine(tier, node)
         measured = self.machines[tier].cores if tier in self.machines else Cores()
-        number = config.cores_on(measured.number)
-        return Cores(number, min(measured.speedup, config.threads_on(measured.number)))
+        number = config.choose_cores(measured.number)
+        return Cores(number, min(measured.speedup, config.choose_threads(measured.number)))
 
     def check_runs_live(self) -> None:
         """Raise InvalidProfile if the model is only a table."""
@@ -321,7 +323,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
                 " `drlctl train` or `drlctl evaluate --simulated`, or add its network with `drlctl models add` and measure that"
             )
 
-    def steal_notice(self) -> list[str]:
+    def describe_steal(self) -> list[str]:
         """A warning if steal time disturbed the profile; else empty."""
         if self.host_steal is None or not is_disturbed(self.host_steal):
             return []
@@ -336,7 +338,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             return 1.0
         return self.speeds[TIERS.index(tier)].find_parts_factor(variant, num_stages == self.num_stages and not has_early_exits)
 
-    def provider_notice(self) -> list[str]:
+    def describe_providers(self) -> list[str]:
         """A line for each tier that computed with other execution providers than the CPU's."""
         lines = []
         for tier in TIERS:
@@ -361,10 +363,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def input_bytes(self) -> float:
         """Mean size of an input on a link."""
         if self.files is not None:
-            return self.files.mean_bytes("test")
+            return self.files.compute_mean_bytes("test")
         return self.variants[self.full_variant].cut_bytes[0]
 
-    def on_each_tier(self, variant: str) -> tuple[Decision, ...]:
+    def list_tier_decisions(self, variant: str) -> tuple[Decision, ...]:
         """Device-only, edge-only and cloud-only with the last exit of a variant that each tier runs."""
         last = len(self.exit_ends) - 1
         on_device = 0 if self.models else last
@@ -375,7 +377,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the tensors at this cut are the raw input."""
         return cut == 0 or cut < len(self.models)
 
-    def leakage_of(self, outcome: Outcome) -> float:
+    def find_leakage(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""
         decisions = (outcome.first_decision, outcome.decision)
         if outcome.link_bytes[0]:
@@ -388,7 +390,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """Number of stages before the decision's exit."""
         return self.exit_ends[decision.exit]
 
-    def exits_taken(self, variant: str, split: str) -> np.ndarray:
+    def read_exits_taken(self, variant: str, split: str) -> np.ndarray:
         """int64 [num_examples]: the exit of each example with early exits. Raises InvalidProfile if it was not measured."""
         digits = self.variants[variant].exit_taken.get(split, "")
         if not digits:
@@ -423,7 +425,7 @@ def load_profile(path: Path) -> Profile:
     fix = "make one with `drlctl profile`"
     schema = read_json(path, _ProfileSchema, "a profile", error=InvalidProfile, fix=fix).schema
     if schema > SCHEMA:
-        raise InvalidProfile(newer_file_text(path, f"schema {schema} against {SCHEMA}"))
+        raise InvalidProfile(describe_newer_file(path, f"schema {schema} against {SCHEMA}"))
     if schema < SCHEMA:
         raise InvalidProfile(f"expected schema {SCHEMA} in {path}, got {schema}; measure it again")
     return read_json(path, Profile, "a profile", error=InvalidProfile, fix=fix)

@@ -33,13 +33,13 @@ def complete_reference(reference: Profile, model_dir: Path, frame_filter: Filter
     engine = Engine(model_dir)
     variants = {
         name: replace(
-            info, leakage=cut_leakage(engine, model_dir, name), batch_fixed_fraction=measure_fixed_fraction(engine, name, LARGEST_BATCH)
+            info, leakage=measure_leakage(engine, model_dir, name), batch_fixed_fraction=measure_fixed_fraction(engine, name, LARGEST_BATCH)
         )
         for name, info in reference.variants.items()
     }
     examples = load_sample(model_dir, "test")
-    inputs = [examples.sent(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
-    file_for = engine.manifest if examples.file_bytes() is not None else None
+    inputs = [examples.get_sent_inputs(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
+    file_for = engine.manifest if examples.count_file_bytes() is not None else None
     edge_lookup_s, edge_lookup_s_per_byte = measure_payload_lookup_s()
     return replace(
         reference,
@@ -53,19 +53,19 @@ def complete_reference(reference: Profile, model_dir: Path, frame_filter: Filter
     )
 
 
-def cut_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, ...]:
+def measure_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, ...]:
     """Distance correlation between raw inputs and the tensors of each cut 0..S, on validation examples."""
     examples = load_sample(model_dir, "validation")
 
-    def values_at_cuts(index: int) -> list[np.ndarray]:
-        return [_flat(tensors) for tensors in engine.tensors_at_cuts(variant, examples.inputs(index))]
+    def sample_cuts(index: int) -> list[np.ndarray]:
+        return [_flatten(tensors) for tensors in engine.run_to_cuts(variant, examples.inputs(index))]
 
-    every = map_in_threads(values_at_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
+    every = map_in_threads(sample_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
     raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))
     return (1.0, *(distance_correlation(raw, values) for values in inner))
 
 
-def _flat(tensors: Sequence[np.ndarray]) -> np.ndarray:
+def _flatten(tensors: Sequence[np.ndarray]) -> np.ndarray:
     room = LEAKAGE_VALUES // len(tensors)
     values = [tensor.reshape(-1)[:: max(1, math.ceil(tensor.size / room))].astype(np.float32) for tensor in tensors]
     return np.nan_to_num(np.concatenate(values), posinf=0.0, neginf=0.0)

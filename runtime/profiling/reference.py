@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Speed
-from drlctl.runtime.profiling.codecs import plain_bytes, profile_codecs
+from drlctl.runtime.profiling.codecs import count_plain_bytes, profile_codecs
 from drlctl.runtime.profiling.profile import (
     FileProfile,
     LinkProfile,
@@ -44,7 +44,7 @@ NUM_UNKNOWN_ANSWERS = 100
 """Number of placeholder examples for a model that has no real ones."""
 
 
-def manifest_profile(manifest: Manifest) -> Profile:
+def build_manifest_profile(manifest: Manifest) -> Profile:
     """The reference profile from the manifest alone, without codecs.
 
     A model without measured accuracies gets only the full variant.  Its last exit counts as always right, and the others as always wrong.
@@ -68,7 +68,7 @@ def manifest_profile(manifest: Manifest) -> Profile:
         exit_ends=manifest.exit_ends,
         models=manifest.models,
         evidence=manifest.evidence,
-        variants={name: _variant_profile(manifest, name) for name in names},
+        variants={name: _build_variant_profile(manifest, name) for name in names},
         result_bytes=expect_result_bytes(manifest, manifest.is_detector),
         uplink=USUAL_LINK,
         wan=USUAL_LINK,
@@ -83,7 +83,7 @@ def manifest_profile(manifest: Manifest) -> Profile:
     )
 
 
-def _variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
+def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     info = manifest.variants[variant]
     only_last = (*(0.0 for _ in manifest.exit_ends[:-1]), 1.0)
     accuracy = {split: info.accuracy.get(split, only_last) for split in SPLITS}
@@ -91,7 +91,7 @@ def _variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     return VariantProfile(
         stage_s=dict.fromkeys(TIERS, info.stage_reference_s),
         head_s=dict.fromkeys(TIERS, info.head_reference_s),
-        cut_bytes=plain_bytes(manifest, variant),
+        cut_bytes=count_plain_bytes(manifest, variant),
         accuracy=accuracy,
         correct={split: write_bits(ranks < NUM_UNKNOWN_ANSWERS * np.array(shares)[:, None]) for split, shares in accuracy.items()},
         leakage=(1.0,) * len(info.cuts),
@@ -100,7 +100,7 @@ def _variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     )
 
 
-def reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
+def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
     """The reference profile of a built model, with those of the codecs that apply to it.  A model without data gets none.
 
     This takes only seconds, because each lossy codec's loss of right answers is estimated, and not tested on every example.
@@ -110,10 +110,10 @@ def reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_exp
     """
     engine = Engine(model_dir)
     manifest = engine.manifest
-    profile = manifest_profile(manifest)
+    profile = build_manifest_profile(manifest)
     if not is_for_experiments and not all(has_labels(model_dir, split) for split in SPLITS):
         return profile
-    variants = {name: _with_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
+    variants = {name: _add_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
     codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_pictures or not is_for_pictures(codec))]
     losses = {}
@@ -125,21 +125,21 @@ def reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_exp
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
     for name, info in variants.items():
         measured = profile_codecs(engine, examples, name, info, codecs, losses)
-        variants[name] = replace(info, codecs={codec: one.slowed(to_reference) for codec, one in measured.items()})
-    if profile.files is None or (is_for_experiments and examples[SPLITS[0]].file_bytes() is None):
+        variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
+    if profile.files is None or (is_for_experiments and examples[SPLITS[0]].count_file_bytes() is None):
         return replace(profile, variants=variants, files=None)
-    sizes = {split: _input_bytes(part) for split, part in examples.items()}
+    sizes = {split: _list_input_bytes(part) for split, part in examples.items()}
     return replace(profile, variants=variants, files=replace(profile.files, num_bytes=sizes))
 
 
 def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[str, float]:
     """Tier -> factor that turns a time on this host into one on the host that built the model."""
     manifest = engine.manifest
-    run = partial(engine.run, manifest.full_variant, *manifest.largest_segment("edge"), inputs)
+    run = partial(engine.run, manifest.full_variant, *manifest.find_largest_segment("edge"), inputs)
     return dict.fromkeys(TIERS, manifest.full_reference_s / min(timeit.repeat(run, number=1)))
 
 
-def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str) -> VariantProfile:
+def _add_results(info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str) -> VariantProfile:
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     thresholds = manifest.variants[variant].exit_thresholds
     return replace(
@@ -150,8 +150,8 @@ def _with_results(info: VariantProfile, manifest: Manifest, model_dir: Path, var
     )
 
 
-def _input_bytes(examples: Examples) -> tuple[int, ...]:
-    sizes = examples.file_bytes()
+def _list_input_bytes(examples: Examples) -> tuple[int, ...]:
+    sizes = examples.count_file_bytes()
     if sizes is not None:
         return tuple(sizes.tolist())
     return (examples.inputs(0)[0].nbytes,) * len(examples.labels)

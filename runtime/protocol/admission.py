@@ -33,14 +33,14 @@ ROUNDING_S = 1e-9
 Seconds = TypeVar("Seconds", float, np.ndarray)
 
 
-def longest_wait_s(slack_s: Seconds) -> Seconds:
+def compute_max_wait_s(slack_s: Seconds) -> Seconds:
     """The longest time for which a request with this slack may wait; negative if it cannot be on time."""
     return USABLE_SLACK * slack_s + ROUNDING_S
 
 
-def refusal_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:
+def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:
     """Refuse a request that would wait `wait_s` and then need `needed_s`, if its deadline is in `left_s`. None if it may wait."""
-    if wait_s <= longest_wait_s(left_s - needed_s):
+    if wait_s <= compute_max_wait_s(left_s - needed_s):
         return None
     if needed_s > left_s:
         return Refusal(reason="deadline", message=f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g} s")
@@ -91,7 +91,7 @@ class Pace:
         """The smoothed pace, however old its measurement is."""
         return self._value
 
-    def expected(self, at_s: float) -> float:
+    def estimate(self, at_s: float) -> float:
         """The smoothed pace if it was measured recently; otherwise the usual pace."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return self._value
@@ -107,7 +107,7 @@ class Pace:
             return 1.5 * running_s / expected_s
         return 0.0
 
-    def least(self, at_s: float) -> float:
+    def estimate_least(self, at_s: float) -> float:
         """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)

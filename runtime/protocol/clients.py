@@ -50,7 +50,7 @@ class Clients:
             self._by_name.move_to_end(name)
         return client
 
-    def asking(self, peer: bytes, peer_number: int, at_s: float) -> KnownClient:
+    def note_request(self, peer: bytes, peer_number: int, at_s: float) -> KnownClient:
         """Find or add the client that has just sent a request, and record the request's time."""
         client = self.find(peer, peer_number)
         client.asked_at_s = at_s

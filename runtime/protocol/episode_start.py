@@ -37,7 +37,7 @@ class EpisodeStarts:
         Devices that start the same episode together share one measurement of the links, so that a fleet does not fill them with probes.
         """
         client.epoch_s = at_s + start.starts_in_s
-        connections = self._onward()
+        connections = self._list_onward()
         is_measured = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
         passed_on = msgspec.structs.replace(start, client=client.number)
         self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
@@ -47,25 +47,25 @@ class EpisodeStarts:
         for connection in connections:
             if is_measured and not connection.estimate.is_current:
                 connection.forget_transfers(client.number)
-                out.append(connection.control(passed_on))
+                out.append(connection.send_control(passed_on))
             else:
                 connection.restart(client.number, is_guest=start.is_guest)
-                out += [connection.control(passed_on), connection.probe(at_s)]
+                out += [connection.send_control(passed_on), connection.probe(at_s)]
         return out
 
     def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:
         """Set the client's emulated links to the time at which its episode goes on, and forward the message like a start."""
         client.epoch_s = at_s - resume.elapsed_s
-        connections = self._onward()
+        connections = self._list_onward()
         passed_on = msgspec.structs.replace(resume, client=client.number)
-        return [_restart_links(client, resume.seed), *(connection.control(passed_on) for connection in connections)]
+        return [_restart_links(client, resume.seed), *(connection.send_control(passed_on) for connection in connections)]
 
-    def _onward(self) -> list[Connection]:
+    def _list_onward(self) -> list[Connection]:
         connections = [self._peers.up] if self._peers.up is not None else []
         connections += [peer.connection for peer in self._peers.further if peer.connection.is_reachable]
         return connections
 
-    def started(self, node: bytes, message: EpisodeStarted) -> None:
+    def note_started(self, node: bytes, message: EpisodeStarted) -> None:
         """Record that a node and all nodes above it have started the episode."""
         start = self._starts.get(message.client)
         if start is not None and start.message.seed == message.seed:
@@ -78,10 +78,10 @@ class EpisodeStarts:
         out: list[Instruction] = []
         for start in self._starts.values():
             start.awaited = start.awaited - {former} | {up.name}
-            out.append(up.control(msgspec.structs.replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
+            out.append(up.send_control(msgspec.structs.replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
         return out
 
-    def lost(self, node: bytes) -> None:
+    def note_lost(self, node: bytes) -> None:
         """The node is unreachable: stop waiting for it."""
         for start in self._starts.values():
             start.awaited.discard(node)

@@ -312,7 +312,7 @@ class RunBatch(msgspec.Struct, frozen=True, kw_only=True):
 
     rows: tuple[Run, ...]
     fixed_fraction: float
-    """Emulated tiers only: share of one run's time that a batch takes only once (`affine_batch_s`)."""
+    """Emulated tiers only: share of one run's time that a batch takes only once (`estimate_batch_s`)."""
 
 
 class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):

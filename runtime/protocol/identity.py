@@ -49,7 +49,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Random digits that distinguish this process from all others; if empty, `name` is used."""
 
 
-def other_version_text(holder: str, model: str, got: str, expected: str) -> str:
+def describe_other_version(holder: str, model: str, got: str, expected: str) -> str:
     """The message about a node with another version of a model. `holder`: that node, such as "the edge"."""
     return f"{holder} has version {got} of {model}, expected {expected}; `drlctl status` shows why a node lacks the release"
 

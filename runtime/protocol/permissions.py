@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.identity import curve_key, split_address
+from drlctl.runtime.keys.identity import derive_curve_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
@@ -87,18 +87,18 @@ class Permissions:
         self._keyring = keyring
         self._logged: set[str] = set()
 
-    def refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
+    def find_refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         """Why this message is refused; empty if it is accepted. `sender`: None for answers, and on a node without keys.
 
         Each reason is logged once.
         """
-        reason = self._refusal(source, message, sender)
+        reason = self._find_refusal(source, message, sender)
         if reason and reason not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(reason)
             log.warning("refused a message: %s", reason)
         return reason
 
-    def _refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
+    def _find_refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         if source == "controller":
             if type(message) in _OF_CONTROLLERS:
                 return ""
@@ -109,9 +109,9 @@ class Permissions:
             return ""
         if self._keyring is None:
             return ""
-        return self._refusal_by_key(message, sender, self._keyring)
+        return self._find_key_refusal(message, sender, self._keyring)
 
-    def _refusal_by_key(self, message: Message, sender: Holder | None, keyring: Keyring) -> str:
+    def _find_key_refusal(self, message: Message, sender: Holder | None, keyring: Keyring) -> str:
         if sender is None:
             return "the sender has no key"
         if sender.is_self:
@@ -120,7 +120,7 @@ class Permissions:
         if not any(kind in ALLOWED[role] for role in sender.roles):
             needed = " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds) or "another node"
             return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}"
-        claimed = _claimed_name(message)
+        claimed = _get_claimed_name(message)
         if claimed in {"", sender.name}:
             return ""
         if self._tier == "cloud" and not keyring.has_name(claimed):
@@ -137,13 +137,13 @@ def trusts_edge(keyring: Keyring | None, address: str) -> bool:
     if keyring is None:
         return not key
     try:
-        holder = keyring.holder(curve_key(key))
+        holder = keyring.find_holder(derive_curve_key(key))
     except InvalidConfig:
         return False
     return holder is not None and "edge" in holder.roles
 
 
-def _claimed_name(message: Message) -> str:
+def _get_claimed_name(message: Message) -> str:
     """The name under which the sender takes part in a training job; empty if the message has none."""
     if isinstance(message, Contribution):
         return message.header.client

@@ -104,11 +104,11 @@ class Task:
             return self.inspected_at_s - self.arrived_at_s
         return 0.0
 
-    def whereabouts(self, tier: Tier) -> str:
+    def describe_place(self, tier: Tier) -> str:
         """Its current place on a node of this tier, for error messages."""
         return _WHEREABOUTS.get(self.state, "while it waited on the {}").format(tier)
 
-    def span(self, at_s: float) -> Span:
+    def make_span(self, at_s: float) -> Span:
         """The durations on this node if it answers now."""
         return Span(
             queue_s=max(0.0, self.started_at_s - self.ready_at_s) if self.started_at_s else 0.0,

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.config import FilePath, NameOrPath, named_files
+from drlctl.runtime.config import FilePath, NameOrPath, list_named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
-from drlctl.runtime.files import below
+from drlctl.runtime.files import resolve_below
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role
 from drlctl.runtime.models.networks import NETWORKS
 from drlctl.runtime.training.data.allowed import DATASET, AllowedDataset
@@ -100,7 +100,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     def _resolve_state(self, name: str) -> str:
         """The path of a name below `state_dir`, after symbolic links."""
-        if self.state_dir and (path := below(Path(self.state_dir), name)) is not None:
+        if self.state_dir and (path := resolve_below(Path(self.state_dir), name)) is not None:
             return str(path)
         raise NotAllowed(
             f"jobs may not use {name!r} as a folder on this node: give a relative name without `..`, which is looked up"
@@ -112,21 +112,21 @@ ALLOW_VARIABLE = "DRLCTL_ALLOW"
 """Environment variable with the comma-separated paths that configuration files from elsewhere may use. `drlctl --allow` adds to it."""
 
 
-def allowed_names(more: Iterable[str] = ()) -> tuple[str, ...]:
+def list_allowed_names(more: Iterable[str] = ()) -> tuple[str, ...]:
     """The names in ALLOW_VARIABLE, and `more`: files and folders."""
     return tuple(name for name in (*os.environ.get(ALLOW_VARIABLE, "").split(","), *more) if name)
 
 
 def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) -> None:
     """Raise NotAllowed if the configuration in the file `origin` uses files that are neither in its folder nor `allowed`."""
-    for name in named_files(config):
+    for name in list_named_files(config):
         path = Path(name)
         located = (origin.parent / path).resolve()
         if not any(located.is_relative_to(Path(folder).resolve()) for folder in (str(origin.parent), *allowed)):
             raise NotAllowed(f"{origin} uses {name!r}, which is outside its folder: if you trust it, run `drlctl --allow {path} ...`")
 
 
-def access_for(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAccess:
+def make_access(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAccess:
     """The permissions that these jobs need and no others, for nodes started to run them. The name of each path is the path itself."""
     networks = set()
     paths = set()

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from safetensors.torch import save as save_state
 from torch import nn
 
-from drlctl.runtime.artifacts.examples import random_tensor
+from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
@@ -24,22 +24,22 @@ from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
-from drlctl.runtime.models.added.hub_architectures import architecture_of
+from drlctl.runtime.models.added.hub_architectures import read_architecture
 from drlctl.runtime.models.added.spec import HUB_FACTORY
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
 from drlctl.runtime.models.learn.export import KeywordInputs, name_tensors
-from drlctl.runtime.models.learn.train import objective, set_training_mode
-from drlctl.runtime.models.learn.trained_network import own_network, trained_network
+from drlctl.runtime.models.learn.train import compute_loss, set_training_mode
+from drlctl.runtime.models.learn.trained_network import load_or_train_network, make_own_network
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.minibatches import step_randomness
-from drlctl.runtime.training.common.network import layout_of, load_weights, make_job_network, return_logits, take_examples
+from drlctl.runtime.training.common.minibatches import seed_step_randomness
+from drlctl.runtime.training.common.network import hash_layout, load_weights, make_job_network, return_logits, take_examples
 from drlctl.runtime.training.common.probe import probe_network
 
 
@@ -51,7 +51,7 @@ class ModelJob(NamedTuple):
     """The first weights float32 [P], and the frozen ones float32 [F]."""
 
 
-def job_of_model(job: FitJob) -> ModelJob:
+def build_model_job(job: FitJob) -> ModelJob:
     """Fill in the job's network, preprocessing and weights from `job.model`. The classes are the model's unless the job names others.
 
     With other classes the head is initialised anew, but keeps its weights for classes of the same name.
@@ -67,38 +67,38 @@ def job_of_model(job: FitJob) -> ModelJob:
         if job.freezes_layers:
             raise InvalidModel(f"{spec.name} has random weights, and frozen layers need trained ones: give another --model")
         spec = replace(spec, fit=replace(spec.fit, seed=job.seed))
-    served = _served_network(spec, len(manifest.classes))
-    example = torch.from_numpy(random_tensor(spec.input, np.random.default_rng(0)))
-    facts, logits = _observe(served, _input_facts(spec, manifest.version), spec, example)
+    served = _load_served_network(spec, len(manifest.classes))
+    example = torch.from_numpy(draw_tensor(spec.input, np.random.default_rng(0)))
+    facts, logits = _observe(served, _collect_input_facts(spec, manifest.version), spec, example)
     known = manifest.classes or tuple(map(str, range(logits.shape[1])))
     classes = job.data.classes or known
     if not facts.heads and (job.head_only or classes != known):
         raise InvalidModel(f"{spec.name} has no linear layer that computes its logits, so it can only be trained whole, for its classes")
     if len(set(classes)) < len(classes):
         raise InvalidModel(f"several classes of {spec.name} have the same name; give the job's classes with --classes")
-    job = _changed(job, network=_network_spec(spec), data=replace(job.data, classes=classes), facts=facts)
-    network = _with_weights(job, served, known)
-    if _logits(network, example).shape != (1, len(classes)):
+    job = _change_job(job, network=_make_network_spec(spec), data=replace(job.data, classes=classes), facts=facts)
+    network = _build_with_weights(job, served, known)
+    if _compute_logits(network, example).shape != (1, len(classes)):
         raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
     numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))  # the model may have a name twice
     if classes == known:
         with_own_head = network
     else:
-        with_own_head = _with_weights(replace(job, data=numbered), served, numbered.classes)
-    if not torch.allclose(_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
+        with_own_head = _build_with_weights(replace(job, data=numbered), served, numbered.classes)
+    if not torch.allclose(_compute_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
         raise InvalidModel(
             f"{job.network.factory} gives other answers than {spec.name} with the same weights. Nodes get only its saved floats,"
             " so the factory must always create the same other values"
         )
     weights = flat.to_vector(network)
-    frozen = flat.joined(flat.frozen(network)).astype(np.float32, copy=False)
-    sizes = {"num_trained": flat.num_trainable(network), "num_parameters": weights.size, "num_frozen": frozen.size}
+    frozen = flat.join_tensors(flat.list_frozen(network)).astype(np.float32, copy=False)
+    sizes = {"num_trained": flat.count_trainable(network), "num_parameters": weights.size, "num_frozen": frozen.size}
     if not sizes["num_trained"]:
         raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
     _check_step(network, example, spec.name)
     new_classes = [number for number, name in enumerate(classes) if name not in known]
-    facts = replace(facts, new_classes=new_classes, layout=layout_of(network), probe=probe_network(network, facts.input), **sizes)
-    return ModelJob(_changed(job, facts=facts), (weights, frozen))
+    facts = replace(facts, new_classes=new_classes, layout=hash_layout(network), probe=probe_network(network, facts.input), **sizes)
+    return ModelJob(_change_job(job, facts=facts), (weights, frozen))
 
 
 def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:
@@ -114,7 +114,7 @@ def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path
     )
 
 
-def _changed(job: FitJob, **changes: object) -> FitJob:
+def _change_job(job: FitJob, **changes: object) -> FitJob:
     try:
         return replace(job, **changes)
     except ValueError as exc:
@@ -134,22 +134,24 @@ def _check_trainable(spec: ModelSpec, answer: str) -> None:
         raise InvalidModel(f"a job trains networks with one input, and {spec.name} has {', '.join(spec.inputs)}")
 
 
-def _network_spec(spec: ModelSpec) -> NetworkSpec:
+def _make_network_spec(spec: ModelSpec) -> NetworkSpec:
     assert spec.factory is not None
-    factory, arguments = architecture_of(Path(spec.arguments["folder"])) if spec.factory == HUB_FACTORY else (spec.factory, spec.arguments)
+    factory, arguments = (
+        read_architecture(Path(spec.arguments["folder"])) if spec.factory == HUB_FACTORY else (spec.factory, spec.arguments)
+    )
     return NetworkSpec(factory=factory, arguments=arguments)
 
 
-def _served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
+def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     """The factory's network with the weights that the model serves."""
     assert spec.factory is not None
     if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
-        network = own_network(spec)
+        network = make_own_network(spec)
         if isinstance(network, KeywordInputs):
             return network.network
         return network
     file = ensure_model(spec.name) / TRAINED_NAME
-    trained = trained_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
+    trained = load_or_train_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
     network = make_network(spec.factory, spec.arguments, spec.fit.seed)
     names = list(network.state_dict())
     prefixes = (name.removesuffix(names[0]) for name in trained if name.endswith(names[0]))  # of the wrappers for pixels and exits
@@ -162,7 +164,7 @@ def _served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     return network
 
 
-def _input_facts(spec: ModelSpec, version: str) -> ModelFacts:
+def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
     own = spec.own_inputs[0] if spec.is_untouched else None
     pictures = spec.pictures or (PictureSpec() if own is None and is_picture(spec.input.shape, spec.input.dtype) else None)
     if spec.input.shape[:1] != (1,):
@@ -201,10 +203,10 @@ def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: to
         raise InvalidModel(f"{spec.name} must return [N, number of classes] to be trained, got {sorted(shapes)} for two examples")
     heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[-len(outputs) :]
     facts = replace(facts, outputs=outputs, heads=heads)
-    return facts, _logits(return_logits(network, facts), example)
+    return facts, _compute_logits(return_logits(network, facts), example)
 
 
-def _logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
+def _compute_logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
     with torch.no_grad():
         logits: torch.Tensor = network.eval()(example)[-1]
     return logits
@@ -214,13 +216,13 @@ def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
     """Raise InvalidModel if the network has no gradient or fails in training mode."""
     set_training_mode(network)
     try:
-        with step_randomness(0, 0):
-            torch.autograd.backward(objective(network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)))
+        with seed_step_randomness(0, 0):
+            torch.autograd.backward(compute_loss(network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)))
     except Exception as exc:  # a user's network may raise anything
         raise InvalidModel(f"{name} fails in a training step: {type(exc).__name__}: {exc}") from exc
 
 
-def _with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
+def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
     """Build the job's network as a node does, and load the floating-point tensors of `served`.
 
     In the heads, a class that is not in `known` gets random weights.

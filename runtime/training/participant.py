@@ -94,7 +94,7 @@ class Participant:
     def on_message(self, event: Received) -> list[Instruction]:
         """A training message from a session or another node."""
         if not isinstance(event.message, TensorPart | PartTaken):
-            return self._sent(self._on_whole(self._if_busy(self._parts.complete(event))), event.at_s)
+            return self._split_tensors(self._on_whole(self._mark_if_busy(self._parts.complete(event))), event.at_s)
         if not self.job or event.message.job != self.job:
             return []
         if self._decides_rounds:  # the trainer sends nothing else while it moves weights
@@ -109,7 +109,7 @@ class Participant:
                 return self._on_invitation(event.message, event.at_s)
             case FitInvite(request_id=request_id, job=job):
                 if self.job not in {"", job}:
-                    return [self._busy(event.peer, request_id)]
+                    return [self._refuse_as_busy(event.peer, request_id)]
                 return self._invitations.invite(event.peer, event.message)
             case Enrolment():
                 self._invitations.on_enrolment(event.peer, event.message)
@@ -160,7 +160,7 @@ class Participant:
             return []
         if self._role is None:
             return []
-        return self._sent(self._role.on_done(result, at_s), at_s)
+        return self._split_tensors(self._role.on_done(result, at_s), at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Call the role's `tick` if it is due, or leave a job whose trainer has gone."""
@@ -168,14 +168,14 @@ class Participant:
             details = {"job": self.job, "reason": f"no trainer has followed it for {ORPHANED_S:g} s"}
             return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon()]
         if self._role is not None and at_s >= self._role.next_tick_at_s:
-            return self._sent(self._role.tick(at_s), at_s)
+            return self._split_tensors(self._role.tick(at_s), at_s)
         return []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """A payload to the node above was not sent."""
         if self._role is None or transfer_id < TRANSFER_BASE:
             return []
-        return self._sent(self._role.on_undelivered(transfer_id, at_s), at_s)
+        return self._split_tensors(self._role.on_undelivered(transfer_id, at_s), at_s)
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The node above does not respond."""
@@ -206,16 +206,16 @@ class Participant:
 
     # ------------------------------------------------------------ large tensors
 
-    def _sent(self, instructions: list[Instruction], at_s: float) -> list[Instruction]:
+    def _split_tensors(self, instructions: list[Instruction], at_s: float) -> list[Instruction]:
         """Return the instructions, with large tensors split into parts."""
         out: list[Instruction] = [*self._parts.drop_stalled(at_s)]
         for instruction in instructions:
-            out += self._parts.send(self._if_busy(instruction), at_s) if isinstance(instruction, Send) else [instruction]
+            out += self._parts.send(self._mark_if_busy(instruction), at_s) if isinstance(instruction, Send) else [instruction]
         return out
 
-    def _if_busy(self, carrier: Carrier) -> Carrier:
+    def _mark_if_busy(self, carrier: Carrier) -> Carrier:
         """Mark a Join as busy while weights are in transit, so that it does not request them again."""
-        if isinstance(carrier.message, Join) and self._parts.is_busy:
+        if isinstance(carrier.message, Join) and self._collect_parts.is_busy:
             return replace(carrier, message=replace(carrier.message, is_busy=True))
         return carrier
 
@@ -235,10 +235,10 @@ class Participant:
 
     def _on_start(self, peer: bytes, start: FitStart, at_s: float) -> list[Instruction]:
         if self._start is not None and self._start.job != start.job:
-            return [self._busy(peer, start.request_id)]
+            return [self._refuse_as_busy(peer, start.request_id)]
         self._wanted_at_s = at_s
         if self._start is not None and self._prepared is not None:
-            return [self._ready(peer, start.request_id, self._prepared)]
+            return [self._report_ready(peer, start.request_id, self._prepared)]
         if start.role == "peer" and self._ports.name not in start.clients:
             known = ", ".join(start.clients)
             return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
@@ -251,7 +251,7 @@ class Participant:
     def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
         """Handle an invitation. A new job replaces one from an earlier invitation, because the device may have missed that job's end."""
         if self._start is not None and not self._is_invited:
-            return self._enrol(invite.job, error=self._why_busy())
+            return self._enrol(invite.job, error=self._explain_busy())
         try:
             terms = self._read_invitation(invite)
         except NotAllowed as exc:
@@ -303,7 +303,7 @@ class Participant:
             return [*enrolment, *(self._refuse(peer, request_id, prepared.error) for peer, request_id in requests)]
         self._prepared = prepared
         self._role = self._make_role(self._start, prepared, at_s)
-        return [*enrolment, *(self._ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
+        return [*enrolment, *(self._report_ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
 
     def _make_role(self, start: FitStart, prepared: Prepared, at_s: float) -> RoleBase:
         match start.role:
@@ -345,16 +345,16 @@ class Participant:
         answer = report or FitReport(request_id=request_id, job=job, phase="joining", round=0)
         return [*self.abandon(erase=stop.erase), *refusals, self._ports.down_control(peer, answer)]
 
-    def _ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
+    def _report_ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
         ready = _as_ready(request_id, prepared)
         if self._role is not None and self._decides_rounds:  # it may have gone on without a session
             ready = replace(ready, resumed_round=self._role.report(request_id, 0).round)
         return self._ports.down_control(peer, ready)
 
-    def _busy(self, peer: bytes, request_id: int) -> Instruction:
-        return self._refuse(peer, request_id, self._why_busy())
+    def _refuse_as_busy(self, peer: bytes, request_id: int) -> Instruction:
+        return self._refuse(peer, request_id, self._explain_busy())
 
-    def _why_busy(self) -> str:
+    def _explain_busy(self) -> str:
         if self._start is not None and self._start.job.data.is_own:
             return f"busy with job {self.job!r}; if its `drlctl fit` was killed, resume it, or wait for {ORPHANED_S / 60:g} minutes"
         return f"busy with job {self.job!r}; stop it first"

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, PeerLost, RoundFailed
-from drlctl.runtime.keys.keyring import own_key
+from drlctl.runtime.keys.keyring import read_own_key
 from drlctl.runtime.messages import (
     Enrolment,
     Failure,
@@ -132,13 +132,13 @@ class FitSession:
         if self.job.data.is_own:
             requests = {self._server: self._send_start(self._server), **self._start_present(self._between)}
         else:
-            requests = {name: self._send_start(name) for name in self._order()}
+            requests = {name: self._send_start(name) for name in self._sort_nodes()}
         limit_s = PREPARE_S + PREPARE_NODE_S * len(requests) if timeout_s is None else timeout_s
         until_s = time.perf_counter() + limit_s
         ready = {}
         for name, request_id in requests.items():
             try:
-                ready[name] = self._ready(name, request_id, until_s, check)
+                ready[name] = self._await_ready(name, request_id, until_s, check)
             except PeerLost as exc:
                 check()
                 raise PeerLost(
@@ -190,9 +190,9 @@ class FitSession:
                 continue
             if isinstance(answer, FitReport):
                 return answer
-            self._ready(self._server, self._send_start(self._server), until_s + ANSWER_S, lambda: self._check(self._server))
+            self._await_ready(self._server, self._send_start(self._server), until_s + ANSWER_S, lambda: self._check(self._server))
 
-    def weights(self) -> list[np.ndarray]:
+    def download_weights(self) -> list[np.ndarray]:
         """The server's latest weights float32 [P], and the frozen ones float32 [F]. Raises InvalidInput for a `local` job, PeerLost."""
         return fetch_weights(self._sessions[self._server], WeightsQuery(request_id=next(_ids), job=self.job.name))
 
@@ -212,7 +212,7 @@ class FitSession:
         `report` restores the server's role, and edges restore the roles of the devices that they invite.
         """
         revived = []
-        for name in self._present():
+        for name in self._list_present():
             try:
                 if name != self._server and isinstance(self._query(name, self.job.rounds, connect_s=POLL_S), Failure):
                     self._send_start(name)  # no need to wait for FitReady: the node joins when it is ready
@@ -229,7 +229,7 @@ class FitSession:
 
         Requests go to all nodes before the first answer is awaited.
         """
-        requests = {name: request_id for name in self._present() if (request_id := self._send_stop(name, erase)) is not None}
+        requests = {name: request_id for name in self._list_present() if (request_id := self._send_stop(name, erase)) is not None}
         until_s = time.perf_counter() + ANSWER_S
         for name, request_id in requests.items():
             try:
@@ -239,7 +239,7 @@ class FitSession:
 
     # ------------------------------------------------------------ details
 
-    def _order(self) -> list[str]:
+    def _sort_nodes(self) -> list[str]:
         return sorted(self._sessions, key=lambda name: ROLES_DOWNWARDS.index(self._places[name].role))
 
     @property
@@ -260,17 +260,17 @@ class FitSession:
         lost = []
         for edge in edges:
             try:
-                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], self._signed_invitation(), ANSWER_S)]
+                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], self._make_invitation(), ANSWER_S)]
             except PeerLost as exc:
                 lost.append(f"{edge}: {exc}")
         if len(lost) == len(edges):
             raise PeerLost("\n".join(lost))
         return answers
 
-    def _signed_invitation(self) -> FitInvite:
+    def _make_invitation(self) -> FitInvite:
         now_s = time.time()
         if self._invitation is None or abs(now_s - self._signed_at_s) > RENEW_S:
-            key = self._keyring.own if self._keyring is not None else own_key()
+            key = self._keyring.own if self._keyring is not None else read_own_key()
             self._invitation = sign_invitation(Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key)
             self._signed_at_s = now_s
         return msgspec.structs.replace(self._invitation, request_id=next(_ids))
@@ -283,9 +283,9 @@ class FitSession:
                 requests[name] = self._send_start(name)
         return requests
 
-    def _present(self) -> list[str]:
+    def _list_present(self) -> list[str]:
         """List the nodes that have not ended. Contacting any other node would cost a timeout."""
-        return [name for name in self._order() if not self._is_gone(name)]
+        return [name for name in self._sort_nodes() if not self._is_gone(name)]
 
     def _check(self, name: str) -> None:
         if self._is_gone(name):
@@ -296,7 +296,7 @@ class FitSession:
         if self.job.architecture == "centralised" and (report.joined or report.phase != "joining"):
             return  # the server already has examples to train on
         if all(self._is_cut_off(name) for name in self._clients):
-            gone = ", ".join(filter(self._is_gone, self._order()))
+            gone = ", ".join(filter(self._is_gone, self._sort_nodes()))
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
 
     def _is_cut_off(self, client: str) -> bool:
@@ -320,11 +320,11 @@ class FitSession:
             return None
         return request_id
 
-    def _ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
-        answer = self._answer_while(name, request_id, until_s, check)
+    def _await_ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
+        answer = self._await_answer(name, request_id, until_s, check)
         if isinstance(answer, WeightsQuery):
             send_weights(self._sessions[name], answer, self._start)
-            answer = self._answer_while(name, request_id, time.perf_counter() + PREPARE_S, check)
+            answer = self._await_answer(name, request_id, time.perf_counter() + PREPARE_S, check)
         if isinstance(answer, Failure):
             raise InvalidInput(f"{name}: {answer.message}")
         if not isinstance(answer, FitReady):
@@ -336,7 +336,7 @@ class FitSession:
         self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=connect_s)
         return self._sessions[name].answer(request_id, ANSWER_S)
 
-    def _answer_while(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
+    def _await_answer(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
         """Wait for an answer, and call `check` regularly, which raises if no answer can come."""
         while True:
             rest_s = until_s - time.perf_counter()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.host.limits import usable_cores
+from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.messages.training_job import AVERAGED
 from drlctl.runtime.training.averaging import make_server_trainer
 from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
@@ -66,7 +66,7 @@ def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
     if not may_choose or not (train_on or job.data.is_own):
         hardware = ONE_CORE
     elif kind == "cpu":
-        hardware = Hardware(threads=int(number or usable_cores()))
+        hardware = Hardware(threads=int(number or count_usable_cores()))
     elif kind == "cuda" and int(number or 0) < torch.cuda.device_count():
         return Hardware(device=f"cuda:{number or 0}"), torch.cuda.get_device_name(int(number or 0))
     elif kind == "mps" and torch.backends.mps.is_available():

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import DrlctlError, InvalidModel
-from drlctl.runtime.extras import missing_extra
+from drlctl.runtime.extras import make_extra_error
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.job_thread import JobThread, lower_priority
@@ -114,9 +114,9 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         except Cancelled:
             return None
         except (DrlctlError, OSError) as exc:
-            return failed_result(task, str(exc))
+            return make_failed_result(task, str(exc))
         except Exception as exc:  # noqa: BLE001  # torch and users' networks may raise anything: the round fails, not the node
-            return failed_result(task, f"{type(exc).__name__}: {exc}")
+            return make_failed_result(task, f"{type(exc).__name__}: {exc}")
 
     def _run_task(self, task: TrainingTask) -> TrainingResult | None:
         self._job = task.job if isinstance(task, LocalSteps) else ""
@@ -154,7 +154,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         try:
             self._trainer, hardware = self._make_trainer(task)
         except ModuleNotFoundError as exc:
-            return Prepared(job=job.name, error=str(missing_extra(f"this node has no {exc.name}, and training", "train")))
+            return Prepared(job=job.name, error=str(make_extra_error(f"this node has no {exc.name}, and training", "train")))
         prepared: Prepared = self._trainer.prepared
         num_bytes = np.dtype(np.float32).itemsize * (prepared.num_parameters + (0 if prepared.base is None else prepared.base.size))
         if num_bytes > MAX_WEIGHTS_BYTES:
@@ -216,7 +216,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             self._wake()
 
 
-def failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
+def make_failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
     """The result of a failed task, with the fields that identify the task and the error. None for a task without a result."""
     if isinstance(task, Prepare):
         return Prepared(job=task.job.name, number=task.number, error=error)

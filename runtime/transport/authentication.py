@@ -63,7 +63,7 @@ class Gatekeeper:
         version, request_id, _domain, address, _identity, mechanism, *credentials = request
         self._keyring.refresh()  # a machine connects with its key a moment after it has joined
         if mechanism == b"CURVE" and len(credentials) == 1:
-            holder = self._keyring.holder(credentials[0])
+            holder = self._keyring.find_holder(credentials[0])
         else:
             holder = None
         if holder is None:

@@ -38,9 +38,9 @@ def check_version(header: bytes, error: Exception | None = None) -> None:
     if found["notice"]:
         raise OtherVersion(f"{version}a message to it was not understood", is_older=True)
     if error is not None and has_unknown_name(error):
-        raise unknown_in_message(error)
+        raise make_unknown_name_error(error)
 
 
-def unknown_in_message(error: Exception) -> OtherVersion:
+def make_unknown_name_error(error: Exception) -> OtherVersion:
     """The error for a message with a name that only a newer version knows."""
     return OtherVersion(f"a message from it was not understood: {str(error)[:MAX_DETAIL_CHARS]}", is_older=False)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from drlctl.runtime.extras import require
 from drlctl.runtime.keys.identity import KEY_PATTERN, OwnKey, is_signed, split_address
-from drlctl.runtime.transport.ip_version import own_hosts
+from drlctl.runtime.transport.ip_version import list_own_hosts
 
 if TYPE_CHECKING:
     from zeroconf import ServiceStateChange, Zeroconf
@@ -49,13 +49,13 @@ Announcement = Mapping[bytes, bytes | None]
 """The text records of an edge."""
 
 
-def announcement(own: OwnKey, hosts: Sequence[str], port: int) -> dict[bytes, bytes]:
+def make_announcement(own: OwnKey, hosts: Sequence[str], port: int) -> dict[bytes, bytes]:
     """The text records of an edge that listens on these IPv4 addresses."""
     places = ",".join(f"{host}:{port}" for host in hosts[:MAX_HOSTS])
-    return {b"key": own.public.encode(), b"at": places.encode(), b"sig": own.sign(_signed(places)).encode()}
+    return {b"key": own.public.encode(), b"at": places.encode(), b"sig": own.sign(_make_signed_text(places)).encode()}
 
 
-def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], bool]) -> tuple[str, ...]:
+def extract_addresses(announcements: Iterable[Announcement], trusts: Callable[[str], bool]) -> tuple[str, ...]:
     """The addresses that trusted keys have signed, then a few with other keys. Forged and broken announcements are left out."""
     trusted = set[str]()
     strangers = set[str]()
@@ -66,12 +66,12 @@ def addresses_in(announcements: Iterable[Announcement], trusts: Callable[[str], 
         addresses = [f"tcp://{key}@{place}" for place in places.split(",")]
         if not trusts(addresses[0]):
             strangers.add(addresses[0])
-        elif _is_signed(_signed(places), signature, key):
+        elif _is_signed(_make_signed_text(places), signature, key):
             trusted.update(addresses)
     return (*sorted(trusted), *sorted(strangers)[:MAX_STRANGERS])
 
 
-def _signed(places: str) -> bytes:
+def _make_signed_text(places: str) -> bytes:
     """The bytes that an announcement signs. They begin with the service name, because the same key also signs releases."""
     return f"{SERVICE} {places}".encode()
 
@@ -109,7 +109,7 @@ class _Multicast(ABC):
                 self._closing.wait(CHECK_S)
 
     def _hosts(self) -> list[str]:
-        return own_hosts()
+        return list_own_hosts()
 
     @abstractmethod
     def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
@@ -133,13 +133,13 @@ class Announcer(_Multicast):
     def _hosts(self) -> list[str]:
         if not ipaddress.ip_address(self._host).is_unspecified:
             return [self._host]
-        return [host for host in own_hosts() if not ipaddress.ip_address(host).is_loopback] or [LOOPBACK]
+        return [host for host in list_own_hosts() if not ipaddress.ip_address(host).is_loopback] or [LOOPBACK]
 
     def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
         from zeroconf import ServiceInfo
 
         name = f"edge-{secrets.token_hex(8)}"  # nobody else has it, so there is no need to ask
-        records = announcement(self._own, hosts, self._port)
+        records = make_announcement(self._own, hosts, self._port)
         info = ServiceInfo(SERVICE, f"{name}.{SERVICE}", self._port, properties=records, server=f"{name}.local.", parsed_addresses=hosts)
         mdns.register_service(info, cooperating_responders=True)
         return contextlib.nullcontext()
@@ -176,14 +176,14 @@ class Browser(_Multicast):
         self._changed.set()
 
     def _goes_on(self, mdns: Zeroconf) -> bool:
-        addresses = addresses_in((_records(mdns, name) for name in self._names.copy()), self._trusts)
+        addresses = extract_addresses((_read_records(mdns, name) for name in self._names.copy()), self._trusts)
         if addresses != self.addresses:
             self.addresses = addresses
             self._wake()
         return self.has_edge or time.monotonic() < self._again_at_s
 
 
-def _records(mdns: Zeroconf, name: str) -> Announcement:
+def _read_records(mdns: Zeroconf, name: str) -> Announcement:
     """The text records that have arrived with a name; none for an invalid name."""
     from zeroconf import BadTypeInNameException, ServiceInfo
 

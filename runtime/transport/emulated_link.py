@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from drlctl.runtime.messages import NOBODY, client_of
+from drlctl.runtime.messages import NOBODY, extract_client
 from drlctl.runtime.transport import tcp_model
 from drlctl.runtime.transport.link_rates import GRID_S, ConstantRate, RateConfig, check_rate, draw_trace
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
@@ -77,17 +77,17 @@ class EmulatedLink:
 
     def send_payload(self, transfer_id: int, num_bytes: int, at_s: float) -> float:
         """Queue a payload, and return when it arrives. `transfer_id`: the local id of its request, or of another transfer."""
-        client = client_of(transfer_id)
+        client = extract_client(transfer_id)
         episode = self._episodes.get(client) or self._episodes[NOBODY]
         number = transfer_id & ((1 << REQUEST_ID_BITS) - 1) if client != NOBODY else -1
-        arrives_at_s = tcp_model.send_payload(self.line, *self._drawn(episode), num_bytes, number, self._period_s, at_s)
+        arrives_at_s = tcp_model.send_payload(self.line, *self._ensure_trace(episode), num_bytes, number, self._period_s, at_s)
         episode.free_at_s = self.line.free_at_s
         return arrives_at_s
 
     def send_control(self, at_s: float) -> float:
         """Queue a message without a payload, and return when it arrives."""
         episode = self._episodes[NOBODY]
-        trace, rates = self._drawn(episode)
+        trace, rates = self._ensure_trace(episode)
         if self._direction == "down":
             return tcp_model.send_past_queue(self.line, trace, at_s)
         arrives_at_s = tcp_model.send_control(self.line, trace, rates, at_s)
@@ -96,9 +96,9 @@ class EmulatedLink:
 
     def is_moving(self, silence_s: float, at_s: float) -> bool:
         """Whether a slow payload is on its way, and moves by at least one packet within `silence_s`."""
-        return tcp_model.is_moving(self.line, *self._drawn(self._episodes[NOBODY]), silence_s, at_s)
+        return tcp_model.is_moving(self.line, *self._ensure_trace(self._episodes[NOBODY]), silence_s, at_s)
 
-    def _drawn(self, episode: _Episode) -> tuple[RateTrace, list[float]]:
+    def _ensure_trace(self, episode: _Episode) -> tuple[RateTrace, list[float]]:
         if episode.drawn is None:
             trace, rates = draw_rates(self._config, episode.seed, self._link, self._direction, episode.zero_s)
             episode.drawn = trace, rates.tolist()

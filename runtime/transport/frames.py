@@ -23,8 +23,8 @@ from drlctl.runtime.errors import InvalidDecision, MalformedMessage
 from drlctl.runtime.messages import Message, TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, unpack
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, dtype_of, raw_bytes, read_raw, spec_of, write_raw
-from drlctl.runtime.transport.compatibility import MAGIC, check_version, unknown_in_message
+from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, count_raw_bytes, get_dtype, make_tensor_spec, read_raw, write_raw
+from drlctl.runtime.transport.compatibility import MAGIC, check_version, make_unknown_name_error
 
 MAX_FRAMES = 1 + MAX_TENSORS
 """Maximum frames in a message: one header, and one frame per tensor."""
@@ -35,7 +35,7 @@ HEADER_BYTES = 160
 """Estimated header size of a Work message (measured: 120 to 180)."""
 
 BytesOf = Callable[[Message, Payload], int]
-"""Returns the size of a message on the wire, like `sealed_bytes`."""
+"""Returns the size of a message on the wire, like `count_sealed_bytes`."""
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
@@ -59,7 +59,7 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Fram
     """
     check_fits(tensors)
     packed = [np.asarray(tensor, order="C") for tensor in tensors]
-    envelope = _Envelope(message, tuple(spec_of(tensor) for tensor in packed))
+    envelope = _Envelope(message, tuple(make_tensor_spec(tensor) for tensor in packed))
     frames: list[Frame] = [MAGIC + _ENCODER.encode(envelope)]
     frames.extend(write_raw(tensor) for tensor in packed)
     return frames
@@ -69,7 +69,7 @@ def from_frames(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTE
     """A message and its decoded tensors. Raises MalformedMessage."""
     envelope = _open(frames, max_header_bytes)
     if envelope.codec != IDENTITY:
-        return envelope.message, unpack(_payload(envelope, frames)).tensors
+        return envelope.message, unpack(_make_payload(envelope, frames)).tensors
     return envelope.message, [read_raw(frame, spec) for spec, frame in zip(envelope.tensors, frames[1:], strict=True)]
 
 
@@ -88,7 +88,7 @@ def unseal(frames: Sequence[Frame]) -> tuple[Message, Payload]:
     Raises MalformedMessage; so may `unpack` later.
     """
     envelope = _open(frames, MAX_HEADER_BYTES)
-    return envelope.message, _payload(envelope, frames)
+    return envelope.message, _make_payload(envelope, frames)
 
 
 def check_sizes(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> None:
@@ -97,19 +97,19 @@ def check_sizes(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTE
         raise MalformedMessage(f"a message must have 1..{MAX_FRAMES} frames, got {len(frames)}")
     if len(frames[0]) > max_header_bytes:
         raise MalformedMessage(f"a header must have at most {max_header_bytes} bytes, got {len(frames[0])}")
-    total = num_bytes(frames[1:])
+    total = count_frame_bytes(frames[1:])
     if total > MAX_TENSOR_BYTES:
         raise MalformedMessage(f"a message must have at most {MAX_TENSOR_BYTES} bytes of tensors, got {total}")
 
 
-def num_bytes(frames: Sequence[Frame]) -> int:
+def count_frame_bytes(frames: Sequence[Frame]) -> int:
     """Total size of the frames."""
     return sum(map(len, frames))
 
 
-def sealed_bytes(message: Message, payload: Payload) -> int:
+def count_sealed_bytes(message: Message, payload: Payload) -> int:
     """Size of a message on the wire."""
-    return num_bytes(seal(message, payload))
+    return count_frame_bytes(seal(message, payload))
 
 
 def _open(frames: Sequence[Frame], max_header_bytes: int) -> _EncodedEnvelope:
@@ -133,15 +133,15 @@ def _open(frames: Sequence[Frame], max_header_bytes: int) -> _EncodedEnvelope:
     return envelope
 
 
-def _payload(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> Payload:
+def _make_payload(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> Payload:
     return Payload(specs=envelope.tensors, codec=envelope.codec, headers=envelope.headers, frames=tuple(frames[1:]))
 
 
 def _check_lengths(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> None:
     """Raise MalformedMessage unless frames have the sizes of their specifications. Frames may be forwarded without being decoded."""
     for spec, frame in zip(envelope.tensors, frames[1:], strict=True):
-        if len(frame) != raw_bytes(spec):
-            raise MalformedMessage(f"tensor {spec.dtype}{list(spec.shape)} needs {raw_bytes(spec)} bytes, got {len(frame)}")
+        if len(frame) != count_raw_bytes(spec):
+            raise MalformedMessage(f"tensor {spec.dtype}{list(spec.shape)} needs {count_raw_bytes(spec)} bytes, got {len(frame)}")
 
 
 def _check_encoding(envelope: _EncodedEnvelope) -> None:
@@ -149,11 +149,11 @@ def _check_encoding(envelope: _EncodedEnvelope) -> None:
     try:
         find_codec(envelope.codec)
     except InvalidDecision as exc:
-        raise unknown_in_message(exc) from exc
+        raise make_unknown_name_error(exc) from exc
     num_headers = len(envelope.headers)
     num_due = 0 if envelope.codec == IDENTITY else len(envelope.tensors)
     if num_headers != num_due:
         raise MalformedMessage(f"expected {num_due} headers for {len(envelope.tensors)} tensors in {envelope.codec}, got {num_headers}")
-    total = sum(dtype_of(spec).itemsize * math.prod(max(extent, 1) for extent in spec.shape) for spec in envelope.tensors)
+    total = sum(get_dtype(spec).itemsize * math.prod(max(extent, 1) for extent in spec.shape) for spec in envelope.tensors)
     if total > MAX_TENSOR_BYTES:
         raise MalformedMessage(f"a message must have at most {MAX_TENSOR_BYTES} bytes of decoded tensors, got {total}")

@@ -111,18 +111,18 @@ class ConnectionGuard:
         """Number of open connections."""
         return len(self._connections)
 
-    def opened(self, fd: int) -> None:
+    def add_connection(self, fd: int) -> None:
         """Record an accepted connection. If there are too many, close the one that has been silent for longest."""
         self._connections[fd] = _Connection(*find_peer(fd, self._port), time.monotonic())
         self._trusts_all = False
         if len(self._connections) > self._max_connections:
             self.check()
-            silent = min(self._connections, key=self._silence)
+            silent = min(self._connections, key=self._rank_silence)
             log.warning("closed a silent connection, because more than %d are open", self._max_connections)
             self._close(silent)
             self.displaced_at_s = time.monotonic()
 
-    def closed(self, fd: int) -> None:
+    def drop_connection(self, fd: int) -> None:
         """Forget a connection that has ended, and its account."""
         self._connections.pop(fd, None)
         for peer, account in self.accounts.copy().items():
@@ -184,7 +184,7 @@ class ConnectionGuard:
             return True
         if _is_stuck(counts, self._checked_at_s - connection.heard_at_s):
             return False
-        holder = self._keyring.holder(account.key)
+        holder = self._keyring.find_holder(account.key)
         connection.is_trusted = holder is not None and holder.is_trusted
         return holder is not None or not account.key
 
@@ -228,14 +228,14 @@ class ConnectionGuard:
             return TRUSTED_CHECK_S
         return CHECK_S
 
-    def _silence(self, fd: int) -> tuple[bool, float]:
+    def _rank_silence(self, fd: int) -> tuple[bool, float]:
         """Sort key for connections: strangers first, then by the time of the last message."""
         return self._connections[fd].is_trusted, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
         """Close a connection. libzmq's events arrive late, so the descriptor may belong to another connection or listener by now."""
         connection = self._connections.get(fd)
-        self.closed(fd)
+        self.drop_connection(fd)
         if connection is None:
             return
         if not self._port or (connection.port and find_peer(fd, self._port) == (connection.host, connection.port)):

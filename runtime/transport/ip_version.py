@@ -28,7 +28,7 @@ def has_only_ipv6() -> bool:
     return not _has_route(_EXAMPLE_HOSTS[0], socket.AF_INET) and _has_route(_EXAMPLE_HOSTS[1], socket.AF_INET6)
 
 
-def own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
+def list_own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
     """The addresses of this host's interfaces that are up."""
     with contextlib.suppress(OSError):  # too many files may be open
         up = {name for name, state in psutil.net_if_stats().items() if state.isup}
@@ -39,17 +39,17 @@ def own_hosts(family: socket.AddressFamily = socket.AF_INET) -> list[str]:
 def hosts_for_others() -> list[str]:
     """List the addresses at which other hosts may reach this one, the default route's first. IPv6 is listed only if there is no IPv4."""
     for example, family in zip(_EXAMPLE_HOSTS, (socket.AF_INET, socket.AF_INET6), strict=True):
-        addresses = map(ipaddress.ip_address, filter(None, [_source(example, family), *own_hosts(family)]))
+        addresses = map(ipaddress.ip_address, filter(None, [_find_source(example, family), *list_own_hosts(family)]))
         if hosts := [str(address) for address in addresses if not address.is_loopback and not address.is_link_local]:
             return list(dict.fromkeys(hosts))
     return []
 
 
 def _has_route(host: str, family: socket.AddressFamily) -> bool:
-    return bool(_source(host, family))
+    return bool(_find_source(host, family))
 
 
-def _source(host: str, family: socket.AddressFamily) -> str:
+def _find_source(host: str, family: socket.AddressFamily) -> str:
     """Find the local address from which packets to the host would be sent; empty if there is no route. Sends no packet."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

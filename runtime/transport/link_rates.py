@@ -117,35 +117,35 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
 
     The same arguments give the same trace in all processes.
     """
-    rng = np.random.default_rng([seed & 0xFFFFFFFF, _link_salt(link), _DIRECTION_SALT[direction]])
+    rng = np.random.default_rng([seed & 0xFFFFFFFF, _derive_link_salt(link), _DIRECTION_SALT[direction]])
     num = round(TRACE_S / GRID_S)
     match config:
         case ConstantRate():
             return np.full(num, config.bytes_per_s)
         case CellularRate():
-            rates = _cellular(config, rng, num)
+            rates = _draw_cellular(config, rng, num)
         case TraceRate():
             rates = _replay(config, rng)
     floored: np.ndarray = np.maximum(rates, FLOOR_BYTES_PER_S)
     return floored
 
 
-def _link_salt(link: str) -> int:
+def _derive_link_salt(link: str) -> int:
     """Derive a link's seed from its name. A tier's first node has `uplink` or `wan`; others have names like `uplink:device-3`."""
     kind, _, owner = link.partition(":")
     return _LINK_SALT[kind] + (zlib.crc32(owner.encode()) << 8 if owner else 0)
 
 
-def _cellular(config: CellularRate, rng: np.random.Generator, num: int) -> np.ndarray:
+def _draw_cellular(config: CellularRate, rng: np.random.Generator, num: int) -> np.ndarray:
     decay = math.exp(-GRID_S / config.memory_s)
     noise = rng.standard_normal(num) * math.sqrt(1 - decay**2)
-    log_rate = _decaying_sums(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
-    fading = _fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
+    log_rate = _sum_with_decay(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
+    fading = _mark_fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
     rates: np.ndarray = config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
     return rates
 
 
-def _decaying_sums(values: np.ndarray, decay: float) -> np.ndarray:
+def _sum_with_decay(values: np.ndarray, decay: float) -> np.ndarray:
     """sums[k] = decay * sums[k - 1] + values[k].  Each pass doubles the number of values in a sum (Hillis and Steele, CACM 1986)."""
     sums = values.copy()
     shift = 1
@@ -155,7 +155,7 @@ def _decaying_sums(values: np.ndarray, decay: float) -> np.ndarray:
     return sums
 
 
-def _fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndarray:
+def _mark_fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndarray:
     """Mark the steps that are in a fade.  A fade begins at a chance below `begin_below`, and ends at one below `end_below`."""
     changes = np.zeros(len(chances), np.bool_)
     is_fading = False

@@ -19,7 +19,7 @@ from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, Oth
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Outcome, Refused, Submit
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.session import LATE_S, RETRY_S, no_connection, session_ids
+from drlctl.runtime.transport.session import LATE_S, RETRY_S, make_connection_error, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, Waker
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class Multiplexer:
         """Connections that have ended.  After each, the device may be another process."""
         self._find_address = find_address
         self._find_at_s = 0.0
-        self._ids = session_ids()
+        self._ids = make_session_ids()
         self._is_closing = self._has_ended = False
         self._inbox: queue.SimpleQueue[_OpenRequest] = queue.SimpleQueue()
         self._unsent: deque[_OpenRequest] = deque()
@@ -70,7 +70,7 @@ class Multiplexer:
         with contextlib.ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
-            self._use(self._context.dealer(find_address(), is_watched=True))
+            self._use(self._context.open_dealer(find_address(), is_watched=True))
             stack.callback(lambda: self._dealer.close())  # noqa: PLW0108  # it may be another one by then
             self._resources = stack.pop_all()
         self._thread = threading.Thread(target=self._run, name="drlctl client", daemon=True)
@@ -121,7 +121,7 @@ class Multiplexer:
             self._waker.clear()
             self._unsent.extend(self._take_new())
         while self._dealer.monitor in readable and self._dealer.monitor.wait(0.0):
-            change = self._dealer.next_change()
+            change = self._dealer.read_change()
             if change == "opened":
                 self.is_connected = True
             elif change == "closed":
@@ -139,7 +139,7 @@ class Multiplexer:
                 message, tensors = from_frames(frames)
             except OtherVersion as exc:  # it does not tell which request it is about
                 while self._sent:
-                    self._sent.popitem()[1].reply.set_exception(exc.of(split_address(self._dealer.address)[0]))
+                    self._sent.popitem()[1].reply.set_exception(exc.name_peer(split_address(self._dealer.address)[0]))
                 continue
             except MalformedMessage as exc:
                 log.warning("%s sent a message that cannot be read: %s", self._dealer.address, exc)
@@ -181,7 +181,7 @@ class Multiplexer:
         address = self._dealer.address
         for request in self._unsent:
             if now_s > request.expires_at_s:
-                request.reply.set_exception(no_connection(address, request.submit.deadline_s))
+                request.reply.set_exception(make_connection_error(address, request.submit.deadline_s))
         self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
         for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
             del self._sent[request.submit.request_id]
@@ -196,7 +196,7 @@ class Multiplexer:
             address = self._find_address()
             if address == self._dealer.address:
                 return
-            dealer = self._context.dealer(address, is_watched=True)
+            dealer = self._context.open_dealer(address, is_watched=True)
         except (DrlctlError, OSError) as exc:
             log.debug("no new address of the device: %s", exc)
             return

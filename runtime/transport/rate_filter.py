@@ -51,12 +51,12 @@ def add_ping(rate: RateFilter, round_trip_s: float) -> None:
     weight = max(1 / rate.num_pings, PING_SMOOTHING)
     error_s = round_trip_s - rate.round_trip_s
     if rate.num_pings > 1:
-        error_s = min(error_s, max(OUTLIER_DEVIATIONS * noise_s(rate), rate.round_trip_s / 2))
+        error_s = min(error_s, max(OUTLIER_DEVIATIONS * estimate_noise_s(rate), rate.round_trip_s / 2))
         rate.deviation_s += weight * (abs(error_s) - rate.deviation_s)
     rate.round_trip_s += weight * error_s
 
 
-def noise_s(rate: RateFilter) -> float:
+def estimate_noise_s(rate: RateFilter) -> float:
     """The standard deviation of a round trip, which for a normal distribution is 1.25 mean deviations."""
     return max(1.25 * rate.deviation_s, SHORTEST_S)
 
@@ -65,7 +65,7 @@ def add_sample(rate: RateFilter, num_bytes: float, sending_s: float, at_s: float
     """Add the sending time of a payload. Jitter can make it negative."""
     rate.variance = min(rate.variance + CHANGE_IN_A_SECOND**2 * max(0.0, at_s - rate.sampled_at_s), 1.0)
     rate.sampled_at_s = at_s
-    jitter_s = noise_s(rate)
+    jitter_s = estimate_noise_s(rate)
     expected_s = rate.s_per_byte * num_bytes
     error_s = sending_s - expected_s
     own_variance = rate.variance * expected_s**2

@@ -32,6 +32,6 @@ class RetransmissionTimer:
         self._last_at_s = at_s
         self.wait_s *= 2
 
-    def answered(self, at_s: float, dwell_s: float = 0.0) -> None:
+    def record_answer(self, at_s: float, dwell_s: float = 0.0) -> None:
         """Set the wait from an answer's round trip. `dwell_s` is the peer's own processing time, which is subtracted."""
         self.wait_s = self._least_s + max(0.0, at_s - self._first_at_s - dwell_s)

@@ -41,7 +41,7 @@ SESSION_ID_BITS = 48
 """Highest bit of the request ids of sessions. Ids of episodes (envs/live/system.py) never have it."""
 
 
-def session_ids() -> itertools.count[int]:
+def make_session_ids() -> itertools.count[int]:
     """Request ids that other sessions do not use, except with a probability of 2^-27, because nodes identify requests by them.
 
     The low bits count from 0 as in episodes, because the jitter of emulated links depends on them.
@@ -49,7 +49,7 @@ def session_ids() -> itertools.count[int]:
     return itertools.count(1 << SESSION_ID_BITS | secrets.randbits(SESSION_ID_BITS - 1 - REQUEST_ID_BITS) << REQUEST_ID_BITS)
 
 
-def no_connection(address: str, waited_s: float) -> PeerLost:
+def make_connection_error(address: str, waited_s: float) -> PeerLost:
     """Make the error for a node that was not reached.  It also hints at the key, because a node refuses a key without giving a reason."""
     has_key = bool(split_address(address)[1])
     if has_key:
@@ -63,9 +63,9 @@ class Session:
     """A client's connection to one node. Not thread-safe."""
 
     def __init__(self, context: Context, address: str) -> None:
-        self.dealer = context.dealer(address)
+        self.dealer = context.open_dealer(address)
         """The socket, for callers with their own poll loop."""
-        self._ids = session_ids()
+        self._ids = make_session_ids()
         self._poller = Poller([self.dealer])
         self.address = address
 
@@ -85,7 +85,7 @@ class Session:
         until_s = time.perf_counter() + timeout_s
         while not self.dealer.send(frames):
             if time.perf_counter() > until_s:
-                raise no_connection(self.address, timeout_s)
+                raise make_connection_error(self.address, timeout_s)
             self._poller.wait(RETRY_S)
 
     def receive(self, timeout_s: float) -> tuple[Message, list[np.ndarray]] | None:
@@ -98,7 +98,7 @@ class Session:
                 return None
             return from_frames(frames)
         except OtherVersion as exc:
-            raise exc.of(split_address(self.address)[0]) from None
+            raise exc.name_peer(split_address(self.address)[0]) from None
 
     def infer(
         self,
@@ -139,13 +139,13 @@ class Session:
     def _submit(self, submit: Submit, *inputs: np.ndarray) -> tuple[Outcome, list[np.ndarray]]:
         self.send(submit, *inputs)
         answer, tensors = self._answer_with_tensors(submit.request_id, submit.deadline_s + LATE_S)
-        return self._of_kind(answer, Outcome), tensors
+        return self._check_kind(answer, Outcome), tensors
 
     def status(self, timeout_s: float = CONNECT_S) -> StatusReport:
         """The status of the node. Raises PeerLost."""
         request_id = next(self._ids)
         self.send(StatusQuery(request_id=request_id), timeout_s=timeout_s)
-        return self._of_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
+        return self._check_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
         """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for an answer of another kind."""
@@ -160,7 +160,7 @@ class Session:
         """
         self.send(query, *sent, timeout_s=timeout_s)
         answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
-        return self._of_kind(answer, kind), tensors
+        return self._check_kind(answer, kind), tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
         """Wait for the answer with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
@@ -176,7 +176,7 @@ class Session:
                 return received
         raise PeerLost(f"{self.address} did not answer within {timeout_s:g} s")
 
-    def _of_kind(self, answer: Message, kind: type[Answer], hint: str = "") -> Answer:
+    def _check_kind(self, answer: Message, kind: type[Answer], hint: str = "") -> Answer:
         if not isinstance(answer, kind):
             raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}{hint}")
         return answer

@@ -27,13 +27,13 @@ from zmq.utils.monitor import recv_monitor_message
 
 from drlctl.runtime.accounts import estimate_traffic
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import locked
-from drlctl.runtime.keys.identity import OwnKey, curve_key, split_address, with_key
-from drlctl.runtime.keys.keyring import Holder, Keyring, keys_dir
+from drlctl.runtime.files import hold_lock
+from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, insert_key, split_address
+from drlctl.runtime.keys.keyring import Holder, Keyring, get_keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.frames import MAX_FRAMES, num_bytes
+from drlctl.runtime.transport.frames import MAX_FRAMES, count_frame_bytes
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
 from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
@@ -104,19 +104,19 @@ def is_local(address: str) -> bool:
     scheme, separator, _ = address.partition("://")
     if not separator or scheme in {"ipc", "inproc"}:
         return True
-    host = host_of(address)
+    host = parse_host(address)
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
 
 
-def host_of(address: str) -> str:
+def parse_host(address: str) -> str:
     """The HOST of `tcp://KEY@HOST:PORT` or `http://HOST:PORT`, without the brackets of IPv6."""
     return split_address(address)[0].partition("://")[2].rpartition(":")[0].strip("[]")
 
 
-def port_of(address: str) -> int:
+def parse_port(address: str) -> int:
     """The PORT of `tcp://HOST:PORT`; 0 if the system chooses it, and for other addresses."""
     port = address.rpartition(":")[2]
     if address.startswith("tcp://") and port.isdecimal():
@@ -124,15 +124,15 @@ def port_of(address: str) -> int:
     return 0
 
 
-def tcp_address(host: str, port: int, key: str = "") -> str:
+def format_tcp_address(host: str, port: int, key: str = "") -> str:
     """`tcp://KEY@HOST:PORT`, with the brackets that IPv6 needs."""
     address = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-    return with_key(address, key) if key else address
+    return insert_key(address, key) if key else address
 
 
 def is_wildcard(address: str) -> bool:
     """Whether an address means all interfaces of the host that listens, so that others cannot connect to it."""
-    return host_of(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
+    return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
 
 def from_this_host(address: str) -> str:
@@ -140,15 +140,15 @@ def from_this_host(address: str) -> str:
     if not address.startswith("tcp://") or not is_wildcard(address):
         return address
     place, key = split_address(address)
-    loopback = f"tcp://{'[::1]' if ':' in host_of(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
+    loopback = f"tcp://{'[::1]' if ':' in parse_host(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
     if key:
-        return with_key(loopback, key)
+        return insert_key(loopback, key)
     return loopback
 
 
 def _check_port(address: str) -> None:
     """Raise InvalidConfig for a TCP port above 65535, which libzmq accepts."""
-    if port_of(address) > MAX_PORT:
+    if parse_port(address) > MAX_PORT:
         raise InvalidConfig(f"a port is at most {MAX_PORT}, got {address}")
 
 
@@ -175,7 +175,7 @@ class Context:
         self._context.set(ZERO_COPY_RECV, 0)
         self.keyring = Keyring(Path(keys)) if keys else None
 
-    def router(
+    def open_router(
         self,
         address: str = "tcp://127.0.0.1:*",
         max_part_bytes: int = PART_BYTES,
@@ -191,7 +191,7 @@ class Context:
             check_listen(address)
         return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
 
-    def dealer(
+    def open_dealer(
         self,
         address: str,
         *,
@@ -202,7 +202,7 @@ class Context:
     ) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
-        For `tcp://KEY@HOST:PORT`, the router must hold that key. This process then uses its own key, by default the one in `keys_dir()`.
+        For `tcp://KEY@HOST:PORT`, the router must hold that key. This process then uses its own key, by default from `get_keys_dir()`.
         `own` replaces that key, and then no keyring is needed. `has_heartbeats`: see HEARTBEAT_MS.
         `counts_attempts`: failed connections count as traffic. Read the monitor all the time then, because a full one blocks libzmq.
         Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
@@ -213,7 +213,7 @@ class Context:
                 f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as the node there prints it when it starts"
             )
         if key and own is None:
-            own = (self.keyring or Keyring(keys_dir())).own
+            own = (self.keyring or Keyring(get_keys_dir())).own
         return Dealer(self._context, address, is_watched, own, has_heartbeats, counts_attempts)
 
     def close(self) -> None:
@@ -248,24 +248,24 @@ class Router:
         if keyring is not None:
             # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not guess one to which answers still go.
             ctypes.CDLL(None).srand(secrets.randbits(31))
-        with _reserved(address), contextlib.ExitStack() as undo:
-            self.handle = self._socket = _socket(context, zmq.ROUTER)
+        with _reserve(address), contextlib.ExitStack() as undo:
+            self.handle = self._socket = _open_socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
             self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
             self._socket.setsockopt(zmq.RCVHWM, max_unread)
             self._socket.setsockopt(zmq.BACKLOG, BACKLOG)
             self._socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes + CURVE_BYTES)
-            self._socket.setsockopt(zmq.IPV6, ":" in host_of(address))
+            self._socket.setsockopt(zmq.IPV6, ":" in parse_host(address))
             if keyring is not None:
                 self.gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))
             monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
             _attach(self._socket, "bind", address)
             undo.pop_all()
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
-        self._guard = ConnectionGuard(port_of(bound), keyring, stranger_bytes)
+        self._guard = ConnectionGuard(parse_port(bound), keyring, stranger_bytes)
         self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
         self._watcher.start()
-        self.address = with_key(bound, keyring.own.public) if keyring is not None else bound
+        self.address = insert_key(bound, keyring.own.public) if keyring is not None else bound
         """The address to which clients connect, including the router's key if it has one."""
 
     def recv(self) -> tuple[bytes, list[Frame]] | None:
@@ -282,7 +282,7 @@ class Router:
                 with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
                     self._guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
             if account := self._guard.accounts.get(peer):
-                size = num_bytes(frames)
+                size = count_frame_bytes(frames)
                 account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
             if not frames:
                 log.warning("closed a connection that sent a message of more than %d parts", MAX_PARTS)
@@ -290,7 +290,7 @@ class Router:
                 continue
             if self._keyring is None:
                 return peer, frames
-            self.sender = self._keyring.holder(key)
+            self.sender = self._keyring.find_holder(key)
             self._last_part = sender
             if self.sender is not None:
                 return peer, frames
@@ -299,7 +299,7 @@ class Router:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
         is_sent = _send(self._socket, [peer, *frames])
         if is_sent and (account := self._guard.accounts.get(peer)):
-            account.sent_bytes += num_bytes(frames)
+            account.sent_bytes += count_frame_bytes(frames)
         return is_sent
 
     @property
@@ -351,13 +351,13 @@ class Dealer:
         counts_attempts: bool = False,
     ) -> None:
         place, key = split_address(address)
-        server_key = curve_key(key) if own is not None else b""
-        self.handle = self._socket = _socket(context, zmq.DEALER)
+        server_key = derive_curve_key(key) if own is not None else b""
+        self.handle = self._socket = _open_socket(context, zmq.DEALER)
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         if has_heartbeats:
             self._socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
             self._socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
-        is_ipv6 = place.startswith("tcp://") and needs_ipv6(host_of(place))
+        is_ipv6 = place.startswith("tcp://") and needs_ipv6(parse_host(place))
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
         if own is not None:
@@ -395,16 +395,16 @@ class Dealer:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
-            self._progress.received()
-            self._count(estimate_traffic(num_bytes(frames)))
+            self._progress.record_received()
+            self._count(estimate_traffic(count_frame_bytes(frames)))
         return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
         """Queue a message; False if the peer is not connected, or its queue is full."""
         is_sent = _send(self._socket, frames)
         if is_sent:
-            size = num_bytes(frames)
-            self._progress.sent(size)
+            size = count_frame_bytes(frames)
+            self._progress.record_sent(size)
             self._count(estimate_traffic(size))
         return is_sent
 
@@ -412,7 +412,7 @@ class Dealer:
         self._counted_bytes += num_bytes
         traffic_bytes[self.address] += num_bytes
 
-    def next_change(self) -> Change:
+    def read_change(self) -> Change:
         """Read the monitor's next event. An event must be waiting."""
         assert self.monitor is not None, "only a watched socket has changes"
         change = self.monitor.next()[0]
@@ -441,7 +441,7 @@ class Dealer:
         if now.sent_bytes and not now.unsent_bytes:  # else libzmq may hold more
             self._count(now.total_bytes - self._counted_bytes)
         is_moving = self._progress.look(now, at_s)
-        limit_s = self._progress.unacknowledged_s(at_s)
+        limit_s = self._progress.find_unacknowledged_s(at_s)
         if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
             limit_unacknowledged(self.monitor.fd, limit_s)
             self._unacknowledged_s = limit_s
@@ -516,7 +516,7 @@ def _watch(monitor: Monitor, guard: ConnectionGuard) -> None:
                 what, fd = monitor.next()
                 if what == "stopped":
                     return
-                (guard.opened if what == "opened" else guard.closed)(fd)  # a listening socket has no other events
+                (guard.add_connection if what == "opened" else guard.drop_connection)(fd)  # a listening socket has no other events
             guard.check()
 
 
@@ -580,7 +580,7 @@ class Poller:
         return [self._by_handle[handle] for handle, _ in self._poller.poll(timeout_ms)]
 
 
-def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
+def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
     try:
         sock = context.socket(kind)
     except zmq.ZMQError as exc:
@@ -601,7 +601,7 @@ def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[by
 
 
 @contextlib.contextmanager
-def _reserved(address: str) -> Iterator[None]:
+def _reserve(address: str) -> Iterator[None]:
     """Lock an ipc:// address while the block binds it, because libzmq removes any file with that name.
 
     A socket file without a listening process is replaced. Raises InvalidConfig if another process listens there, or for another file.
@@ -614,17 +614,17 @@ def _reserved(address: str) -> Iterator[None]:
         raise InvalidConfig(f"cannot listen on {address}: the folder {path.parent} does not exist")
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(locked(path.with_name(f".{path.name}.lock")))
+            stack.enter_context(hold_lock(path.with_name(f".{path.name}.lock")))
             if path.exists() and not path.is_socket():
                 raise InvalidConfig(f"cannot listen on {address}: the file exists and is no socket; give another path")
-            if path.exists() and _listens(path):
+            if path.exists() and _has_listener(path):
                 raise InvalidConfig(f"cannot listen on {address}: another process listens there; stop it, or give another address")
         except OSError as exc:
             raise InvalidConfig(f"cannot listen on {address}: {exc.strerror}") from exc
         yield
 
 
-def _listens(path: Path) -> bool:
+def _has_listener(path: Path) -> bool:
     """Whether a process listens on this Unix socket."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)

@@ -84,12 +84,12 @@ class ConnectionProgress:
         self._waiting_since_s = math.inf
         self._heard_at_s = -math.inf
 
-    def sent(self, num_bytes: int) -> None:
+    def record_sent(self, num_bytes: int) -> None:
         """A message was given to libzmq."""
         self._has_question = True
         self._new_bytes += num_bytes
 
-    def received(self) -> None:
+    def record_received(self) -> None:
         """A whole message has arrived."""
         self._has_message = True
         self._has_question = False
@@ -119,7 +119,7 @@ class ConnectionProgress:
             self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
         return is_moving
 
-    def unacknowledged_s(self, at_s: float) -> float:
+    def find_unacknowledged_s(self, at_s: float) -> float:
         """How long the other host's system may now take to acknowledge data."""
         return UNACKNOWLEDGED_S + self._traffic.allowance_s + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
 
@@ -133,7 +133,7 @@ def traffic(fd: int) -> Traffic:
     if fd < 0 or sys.platform != "linux":
         return Traffic()
     try:
-        with _borrowed(fd) as connection:
+        with _borrow(fd) as connection:
             info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FORMAT.size)
     except OSError:
         return Traffic()  # not TCP, or closed since
@@ -142,7 +142,7 @@ def traffic(fd: int) -> Traffic:
 
 def find_peer(fd: int, port: int) -> tuple[str, int]:
     """The host and port at the other end of a TCP connection to this local port; ("", 0) if the descriptor is anything else."""
-    with contextlib.suppress(OSError), _borrowed(fd) as connection:
+    with contextlib.suppress(OSError), _borrow(fd) as connection:
         if connection.getsockname()[1:2] == (port,):
             return tuple(connection.getpeername()[:2])
     return "", 0
@@ -151,19 +151,19 @@ def find_peer(fd: int, port: int) -> tuple[str, int]:
 def limit_unacknowledged(fd: int, limit_s: float) -> None:
     """Let the kernel end a connection whose data are not acknowledged for this long. Source: RFC 5482, user timeout."""
     if sys.platform == "linux":
-        with contextlib.suppress(OSError), _borrowed(fd) as connection:  # not TCP, or closed since
+        with contextlib.suppress(OSError), _borrow(fd) as connection:  # not TCP, or closed since
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limit_s * 1000))
 
 
 def abort(fd: int) -> None:
     """Shut a connection down. libzmq then closes its descriptor, which resets the connection."""
-    with contextlib.suppress(OSError), _borrowed(fd) as connection:  # it has ended already
+    with contextlib.suppress(OSError), _borrow(fd) as connection:  # it has ended already
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.shutdown(socket.SHUT_RDWR)
 
 
 @contextlib.contextmanager
-def _borrowed(fd: int) -> Iterator[socket.socket]:
+def _borrow(fd: int) -> Iterator[socket.socket]:
     """Wrap libzmq's file descriptor in a Python socket, without closing it afterwards."""
     connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=fd)
     try:

@@ -69,7 +69,7 @@ class Line:
     """When the sender learns of the arrival of the last payload that takes longer than the time between two heartbeats."""
 
 
-def sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_s: float) -> float:
+def compute_sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_s: float) -> float:
     """Compute when the last of `num_bytes` is sent, if sending starts at `start_s`."""
     at_s = start_s - trace.zero_s
     if at_s < 0:
@@ -93,7 +93,7 @@ def sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float, start_
         at_s = cell * GRID_S
 
 
-def rate_at(trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
+def get_rate(trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     """Bytes per second at this time."""
     if at_s < trace.zero_s:
         return trace.early_bytes_per_s
@@ -117,17 +117,17 @@ def send_payload(
     left_bytes = num_bytes
     while left_bytes > 0:
         part_bytes = min(left_bytes, line.window_bytes, most_bytes)
-        sent_s = sent_at_s(trace, rates, part_bytes, round_s)
+        sent_s = compute_sent_at_s(trace, rates, part_bytes, round_s)
         round_s = max(sent_s, round_s + round_trip_s)
         left_bytes -= part_bytes
         line.window_bytes = max(line.window_bytes, 2 * part_bytes)
     line.free_at_s = sent_s
-    key = 4 * number if number >= 0 else _key_of_time(trace, at_s) + 1
+    key = 4 * number if number >= 0 else _make_time_key(trace, at_s) + 1
     if line.loss:
-        late_s = round_trip_s * _lost_round_trips(line.loss, min(num_bytes, most_bytes), random_fraction(~trace.salt, key))
+        late_s = round_trip_s * _count_lost_round_trips(line.loss, min(num_bytes, most_bytes), hash_to_fraction(~trace.salt, key))
     else:
         late_s = 0.0
-    arrives_at_s = _arrive(line, sent_s + late_s + line.jitter_s * random_fraction(trace.salt, key))
+    arrives_at_s = _arrive(line, sent_s + late_s + line.jitter_s * hash_to_fraction(trace.salt, key))
     if arrives_at_s - line.delay_s - at_s > period_s:
         line.slow_until_s = arrives_at_s + line.delay_s
     return arrives_at_s
@@ -136,8 +136,8 @@ def send_payload(
 def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     """Queue a message without a payload, and return when it arrives."""
     _shrink_window(line, at_s)
-    line.free_at_s = sent_at_s(trace, rates, CONTROL_BYTES, max(at_s, line.free_at_s))
-    return _arrive(line, line.free_at_s + line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s)))
+    line.free_at_s = compute_sent_at_s(trace, rates, CONTROL_BYTES, max(at_s, line.free_at_s))
+    return _arrive(line, line.free_at_s + line.jitter_s * hash_to_fraction(trace.salt, _make_time_key(trace, at_s)))
 
 
 def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
@@ -146,7 +146,7 @@ def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
     On a real link, the kernel shows the receiver that a large answer is arriving. A model at the sender cannot do that.
     """
     _shrink_window(line, at_s)
-    jitter_s = line.jitter_s * random_fraction(trace.salt, _key_of_time(trace, at_s))
+    jitter_s = line.jitter_s * hash_to_fraction(trace.salt, _make_time_key(trace, at_s))
     line.overtakes_at_s = max(line.overtakes_at_s, at_s + line.delay_s + jitter_s)
     line.arrives_at_s = max(line.arrives_at_s, line.overtakes_at_s)
     return line.overtakes_at_s
@@ -154,10 +154,10 @@ def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
 
 def is_moving(line: Line, trace: RateTrace, rates: Sequence[float], silence_s: float, at_s: float) -> bool:
     """Whether the sender's kernel would show that a slow payload moves, by at least one packet within `silence_s` (tcp.py)."""
-    return at_s <= line.slow_until_s and rate_at(trace, rates, at_s - 2 * line.delay_s) * silence_s >= PACKET_BYTES
+    return at_s <= line.slow_until_s and get_rate(trace, rates, at_s - 2 * line.delay_s) * silence_s >= PACKET_BYTES
 
 
-def random_fraction(salt: int, key: int) -> float:
+def hash_to_fraction(salt: int, key: int) -> float:
     """A number that is uniform in [0, 1): a hash of 32 bits, whose products fit into the integers of compiled code."""
     value = (salt + (key & 0x3FFFFFFF) * 0x9E3779B1) & _MASK
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
@@ -173,12 +173,12 @@ def _shrink_window(line: Line, at_s: float) -> None:
         line.window_bytes = max(FIRST_WINDOW_BYTES, line.window_bytes * 0.5 ** float(math.floor(idle_s / timeout_s)))
 
 
-def _key_of_time(trace: RateTrace, at_s: float) -> int:
+def _make_time_key(trace: RateTrace, at_s: float) -> int:
     """Make the jitter key of a message without a request. It is the millisecond, so that an extra message does not affect the others."""
     return 4 * math.floor((at_s - trace.zero_s) * 1000 + 0.5) + 1
 
 
-def _lost_round_trips(loss: float, last_bytes: float, chance: float) -> float:
+def _count_lost_round_trips(loss: float, last_bytes: float, chance: float) -> float:
     """Round trips by which a lost packet of the last window delays a payload. Earlier ones are repeated meanwhile."""
     if chance < loss:
         return TAIL_ROUND_TRIPS

@@ -8,7 +8,7 @@ import numpy as np
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import build_catalogue, decisions_digest
+from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -32,13 +32,13 @@ def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
         state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=hidden_size, prior_index=PRIOR_INDEX
     )
     rng = np.random.default_rng(seed)
-    arrays = {name: rng.standard_normal(size).astype(np.float32) for name, size in shape.tensor_shapes().items()}
+    arrays = {name: rng.standard_normal(size).astype(np.float32) for name, size in shape.list_tensor_shapes().items()}
     arrays["kappa"] = np.array(2.0, dtype=np.float32)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
         feature_schema=SCHEMA,
-        catalogue_digest=decisions_digest(cost_model.decisions),
+        catalogue_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=Provenance(
             scenario="congested", seed=seed, timesteps=0, profile_digest="0" * 64, created_at="2026-01-01T00:00:00+00:00"

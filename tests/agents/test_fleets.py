@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from benchmarks.fleets import IgnoresOthers
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.configs import Algorithm
-from drlctl.agents.training.fleet import advantages_of
+from drlctl.agents.training.fleet import estimate_advantages
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
@@ -25,7 +25,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import FleetFactors, load_scenario
 from drlctl.experiments.results.columns import Results
-from drlctl.experiments.results.metrics import worst_device_cost
+from drlctl.experiments.results.metrics import find_worst_device_cost
 
 
 def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
@@ -43,10 +43,10 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
     raw.deadline_s = 0.75
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
     predictor = Predictor(model)
-    alone = predictor.cost_with_queues(predictor.run(raw))
+    alone = predictor.compute_queue_cost(predictor.run(raw))
     raw.contention = np.array([[7.0], [11.0], [13.0], [0.0], [1.0]])
     lost_s = 2 * 7 * model.mean("edge_s") + 3 * 11 * model.mean("wan_bytes") / 1e6 + 5 * 13 * model.mean("cloud_s")
-    np.testing.assert_allclose((predictor.cost_with_queues(predictor.run(raw)) - alone)[:, 0], price_of_second(model) * lost_s)
+    np.testing.assert_allclose((predictor.compute_queue_cost(predictor.run(raw)) - alone)[:, 0], price_of_second(model) * lost_s)
 
 
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
@@ -61,18 +61,18 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     raw.recent_gap_s = 0.25
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
     predictor = Predictor(model)
-    alone = predictor.cost_with_queues(predictor.run(raw))
+    alone = predictor.compute_queue_cost(predictor.run(raw))
     raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
     device, _, edge = model.queue_factors
     queues = price_of_second(model) * (0.3 * device * timeline["device_imposed"] + 4.5 * 0.15 * edge * timeline["edge_imposed"])
     chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
-    np.testing.assert_allclose(predictor.cost_with_queues(timeline) - alone, queues + risk, atol=1e-8)
+    np.testing.assert_allclose(predictor.compute_queue_cost(timeline) - alone, queues + risk, atol=1e-8)
     raw.contention[0] = 2.0
     lost_s = 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
     others = price_of_second(model) * lost_s
-    np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
+    np.testing.assert_allclose(predictor.compute_queue_cost(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
     seen = Encoder(model).encode(raw).candidates[0, :, [field.name for field in CANDIDATE_FIELDS].index("cost")]
     mask = Encoder(model).encode(raw).mask[0]
     np.testing.assert_allclose(seen[mask], np.minimum(predictor.run(raw).cost + risk + others, BOUND)[mask, 0], rtol=1e-4)
@@ -81,7 +81,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
 @pytest.mark.slow
 def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
     held_out = HeldOut(*fleet("grocery", 64, 40), None, num_episodes=3)
-    usual, alone = (held_out.costs_of(rule(held_out.cost_model)).mean() for rule in (QueuePrice, IgnoresOthers))
+    usual, alone = (held_out.evaluate_policy(rule(held_out.cost_model)).mean() for rule in (QueuePrice, IgnoresOthers))
     assert usual < 0.85 * alone
 
 
@@ -112,7 +112,7 @@ def test_advantages_follow_each_device() -> None:
     values = np.array([[1.0], [7.0], [2.0], [7.0], [4.0]])
     second = -2 + 0.5 * 4 - 2
     first = -1 + 0.5 * 2 - 1 + 0.5 * 0.8 * second
-    np.testing.assert_allclose(advantages_of(steps, -steps.costs, values, gamma=0.5, gae_lambda=0.8)[:, 0], [first, 0, second, 0, 0])
+    np.testing.assert_allclose(estimate_advantages(steps, -steps.costs, values, gamma=0.5, gae_lambda=0.8)[:, 0], [first, 0, second, 0, 0])
 
 
 @pytest.mark.slow
@@ -136,5 +136,5 @@ def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) 
 def test_the_worst_device_is_found_in_each_episode() -> None:
     costs = np.array([[[1.0, 3.0, 1.0, np.nan], [0.0, 0.0, 4.0, 6.0]]])
     devices = np.where(np.isnan(costs), np.nan, [0, 0, 1, 1])
-    assert worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": devices})) == (2 + 5) / 2
-    assert worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": 0 * devices})) is None
+    assert find_worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": devices})) == (2 + 5) / 2
+    assert find_worst_device_cost(Results(seeds=(1, 2), columns={"cost": costs, "device": 0 * devices})) is None

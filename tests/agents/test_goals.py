@@ -16,7 +16,7 @@ from drlctl.cli import app
 from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
-from drlctl.envs.scenario import load_scenario, with_settings
+from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.runtime.accounts import view_goals
@@ -37,7 +37,7 @@ def test_a_policy_sees_prices_as_it_sees_weights_in_any_unit() -> None:
     scenario, profile = resolve("congested", None)
     model = build_catalogue_costs(scenario, profile)
     weights = {"latency_per_s": 400, "miss": 100 + 2 * 380, "error": 200, "energy_per_joule": 20 + 0.5 * 380}
-    dearer = with_settings(scenario, [f"objective.{name}={weight}" for name, weight in weights.items()])
+    dearer = override_settings(scenario, [f"objective.{name}={weight}" for name, weight in weights.items()])
     raw = sample_states(model, 50, np.random.default_rng(0))
     expected = Encoder(build_catalogue_costs(dearer, profile, decisions=model.decisions)).encode(raw)
     raw.prices = np.tile([[2.0], [0.0], [0.5]], 50)

@@ -71,7 +71,7 @@ def test_packages_name_their_policies(monkeypatch: pytest.MonkeyPatch) -> None:
     point = EntryPoint("edge-rule", "own_rules:Fixed", own_policies.GROUP)
     monkeypatch.setattr(own_policies, "entry_points", lambda **_: EntryPoints([point]))
     monkeypatch.syspath_prepend(str(Path.cwd()))
-    assert own_policies.installed_policies() == ["edge-rule"]
+    assert own_policies.list_installed_policies() == ["edge-rule"]
     scenario, profile = resolve("congested", None)
     cost_model = build_cost_model(profile, scenario)
     assert import_policies([])["edge-rule"](cost_model, cost_model).decide(make_observation()).cuts == (0, 7)

@@ -134,7 +134,7 @@ def test_compression(run: Run) -> None:
     from benchmarks.compression import FIT
 
     digits = load_dataset("digits")
-    few = replace(digits, splits={name: part.rows(slice(8)) for name, part in digits.splits.items()})
+    few = replace(digits, splits={name: part.select_rows(slice(8)) for name, part in digits.splits.items()})
     printed = run("compression digits out", load_dataset=lambda _: few, FIT=replace(FIT, epochs=1, batch_size=2), FORMS={})
     assert "int8  test accuracy" in printed
 

@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidDecision, InvalidTensor, MalformedMessa
 from drlctl.runtime.messages import DType, TensorSpec
 from drlctl.runtime.transport.codecs import CODECS, find_codec, is_lossless
 from drlctl.runtime.transport.codecs.interface import Codec
-from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHeader, raw_bytes, spec_of
+from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHeader, count_raw_bytes, make_tensor_spec
 
 DTYPES = get_args(DType)
 SHAPES = [(), (0,), (1,), (7,), (0, 3), (1, 16, 9, 9), (3, 1, 257), (1, 64, 64, 64)]
@@ -47,7 +47,7 @@ def activations(shape: tuple[int, ...], dtype: str, seed: int = 0) -> np.ndarray
 def round_trip(codec: Codec, tensor: np.ndarray) -> np.ndarray:
     """Encode and decode."""
     encoded = codec.encode(tensor)
-    return codec.decode(encoded.header, encoded.frame, spec_of(tensor))
+    return codec.decode(encoded.header, encoded.frame, make_tensor_spec(tensor))
 
 
 def finite_arrays(dtypes: tuple[str, ...] = DTYPES) -> st.SearchStrategy[np.ndarray]:
@@ -85,9 +85,9 @@ def test_round_trip_keeps_shape_and_dtype(codec: Codec, shape: tuple[int, ...]) 
     for dtype in DTYPES:
         tensor = activations(shape, dtype)
         encoded = codec.encode(tensor)
-        decoded = codec.decode(encoded.header, encoded.frame, spec_of(tensor))
+        decoded = codec.decode(encoded.header, encoded.frame, make_tensor_spec(tensor))
         assert (decoded.shape, decoded.dtype) == (tensor.shape, tensor.dtype)
-        assert len(encoded.frame) <= codec.bytes_estimate(spec_of(tensor))
+        assert len(encoded.frame) <= codec.bytes_estimate(make_tensor_spec(tensor))
 
 
 @given(finite_arrays())
@@ -95,10 +95,10 @@ def test_any_finite_tensor_round_trips_within_the_estimate(tensor: np.ndarray) -
     """Every codec encodes any finite values in at most the estimated bytes, and decodes finite values."""
     for name, codec in CODECS.items():
         encoded = codec.encode(tensor)
-        decoded = codec.decode(encoded.header, encoded.frame, spec_of(tensor))
+        decoded = codec.decode(encoded.header, encoded.frame, make_tensor_spec(tensor))
         assert (decoded.shape, decoded.dtype) == (tensor.shape, tensor.dtype), name
         assert np.isfinite(decoded).all(), name
-        assert len(encoded.frame) <= codec.bytes_estimate(spec_of(tensor)), name
+        assert len(encoded.frame) <= codec.bytes_estimate(make_tensor_spec(tensor)), name
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_identity_copies_nothing() -> None:
     tensor = activations((4, 5), "float32")
     encoded = CODECS["identity"].encode(tensor)
     assert np.shares_memory(np.frombuffer(encoded.frame, np.uint8), tensor)
-    assert np.shares_memory(CODECS["identity"].decode(encoded.header, encoded.frame, spec_of(tensor)), tensor)
+    assert np.shares_memory(CODECS["identity"].decode(encoded.header, encoded.frame, make_tensor_spec(tensor)), tensor)
 
 
 @given(finite_arrays(("float32",)))
@@ -215,7 +215,7 @@ def assert_decodes_or_is_malformed(codec: Codec, header: TensorHeader, frame: by
         decoded = codec.decode(header, frame, spec)
     except MalformedMessage:
         return
-    assert spec_of(decoded) == spec
+    assert make_tensor_spec(decoded) == spec
 
 
 @given(st.sampled_from(list(CODECS)), HEADERS, st.binary(max_size=300), SPECS)
@@ -232,7 +232,7 @@ def test_flipped_bits_never_crash(name: str, data: st.DataObject) -> None:
     frame = bytearray(encoded.frame)
     for _ in range(data.draw(st.integers(1, 4))):
         frame[data.draw(st.integers(0, len(frame) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert_decodes_or_is_malformed(CODECS[name], encoded.header, bytes(frame), spec_of(tensor))
+    assert_decodes_or_is_malformed(CODECS[name], encoded.header, bytes(frame), make_tensor_spec(tensor))
 
 
 @pytest.mark.slow
@@ -244,7 +244,7 @@ def test_every_truncation_and_trailing_garbage_are_malformed(codec: Codec, dtype
     whole = bytes(encoded.frame)
     for frame in (*(whole[:end] for end in range(len(whole))), whole + b"\x00", whole + whole):
         with pytest.raises(MalformedMessage):
-            codec.decode(encoded.header, frame, spec_of(tensor))
+            codec.decode(encoded.header, frame, make_tensor_spec(tensor))
 
 
 @pytest.mark.slow
@@ -264,8 +264,8 @@ def test_a_decompression_bomb_is_refused(name: str, dtype: str) -> None:
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert raw_bytes(due) * 1000 <= big.nbytes
-    assert peak_bytes <= 2 * raw_bytes(due) + 64 * 1024
+    assert count_raw_bytes(due) * 1000 <= big.nbytes
+    assert peak_bytes <= 2 * count_raw_bytes(due) + 64 * 1024
 
 
 @pytest.mark.slow
@@ -275,7 +275,7 @@ def test_decoding_allocates_a_small_multiple_of_the_tensor(codec: Codec) -> None
     encoded = codec.encode(tensor)
     tracemalloc.start()
     try:
-        codec.decode(encoded.header, encoded.frame, spec_of(tensor))
+        codec.decode(encoded.header, encoded.frame, make_tensor_spec(tensor))
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

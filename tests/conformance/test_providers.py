@@ -77,7 +77,7 @@ def test_results_are_those_of_the_cpu(provider: str, variant: str, digits_model:
                 for got, expected in zip(found, wanted, strict=True):
                     assert got.dtype == expected.dtype
                     np.testing.assert_allclose(got, expected, rtol=1e-2, atol=1e-2 if expected.dtype.kind == "f" else 1)
-    assert engine.providers() == {variant: (provider,)}
+    assert engine.list_providers() == {variant: (provider,)}
 
 
 def test_a_provider_that_fails_is_replaced(
@@ -98,7 +98,7 @@ def test_a_provider_that_fails_is_replaced(
     assert len(found) == len(threads)
     for logits in found:
         np.testing.assert_array_equal(logits, wanted)
-    assert engine.providers() == {"fp32": (CPU,)}
+    assert engine.list_providers() == {"fp32": (CPU,)}
     (record,) = caplog.records
     assert f"{provider} failed, cpu replaces it: the device was lost" in record.getMessage()
 
@@ -115,7 +115,7 @@ def test_a_provider_that_works_again_returns(
         assert engine.fallback == f"cpu computes in place of {provider}: the device was lost"
         monkeypatch.undo()
         engine.check()
-        assert (engine.fallback, engine.providers()) == ("", {"fp32": (provider,)})
+        assert (engine.fallback, engine.list_providers()) == ("", {"fp32": (provider,)})
 
 
 def test_an_uncut_request_to_a_large_model_is_one_run(
@@ -142,14 +142,14 @@ def test_inputs_that_fail_everywhere_replace_nothing(
     fail("all")
     with pytest.raises(RuntimeError, match="device was lost"):
         engine.run("fp32", 0, 7, 2, [images[0]])
-    assert engine.providers() == {"fp32": (provider,)}
+    assert engine.list_providers() == {"fp32": (provider,)}
 
 
 def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndarray) -> None:
     """Without an order, some provider of this host computes the right answer."""
     engine = Engine(digits_model, providers=())
     assert engine.run("fp32", 0, 7, 2, [images[0]])[0].argmax() == Engine(digits_model).run("fp32", 0, 7, 2, [images[0]])[0].argmax()
-    ((name,),) = engine.providers().values()
+    ((name,),) = engine.list_providers().values()
     assert name.partition(":")[0] in {*HERE, CPU}
 
 

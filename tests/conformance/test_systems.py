@@ -10,8 +10,8 @@ import pytest
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.live.system import LiveSystem
-from drlctl.envs.make import shipped_profile
-from drlctl.envs.objective import cost
+from drlctl.envs.make import load_shipped_profile
+from drlctl.envs.objective import compute_cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -60,7 +60,7 @@ SYSTEMS = {"simulated": simulated, "live": live}
 @pytest.fixture(scope="module")
 def profile() -> Profile:
     """The shipped profile."""
-    return shipped_profile("digits-cnn")
+    return load_shipped_profile("digits-cnn")
 
 
 @pytest.fixture(scope="module")
@@ -181,4 +181,4 @@ def test_rewards_sum_to_costs(system: System, cost_model: CostModel) -> None:
     assert terminated
     assert not truncated
     assert len(outcomes) == NUM_REQUESTS
-    assert total == pytest.approx(-sum(cost(env.objective, outcome) for outcome in outcomes))
+    assert total == pytest.approx(-sum(compute_cost(env.objective, outcome) for outcome in outcomes))

@@ -11,12 +11,12 @@ import numpy as np
 
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, schema_of, state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.policy.generalist import generalist_for, measure_reference
+from drlctl.policy.generalist import measure_reference, pack_generalist
 from tests.envs.profiles import make_profile, make_scenario
 
 HIDDEN_SIZE = 32
@@ -38,7 +38,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     """A bundle with random weights of size `scale`.  `save_bundle` fills in its digests."""
     cost_model = cost_model or make_cost_model()
     shape = NetworkShape(
-        state_size=len(state_fields(cost_model)),
+        state_size=len(list_state_fields(cost_model)),
         candidate_size=len(CANDIDATE_FIELDS),
         hidden_size=HIDDEN_SIZE,
         prior_index=PRIOR_INDEX,
@@ -46,9 +46,9 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     of_taus = None
     if cost_model.job is not None:
         of_taus = msgspec.structs.replace(shape, candidate_size=len(TAU_FIELDS), prior_index=TAU_PRIOR_INDEX)
-    sizes = shape.tensor_shapes()
+    sizes = shape.list_tensor_shapes()
     if of_taus is not None:
-        sizes |= {TAU_PREFIX + name: size for name, size in of_taus.tensor_shapes().items()}
+        sizes |= {TAU_PREFIX + name: size for name, size in of_taus.list_tensor_shapes().items()}
     rng = np.random.default_rng(seed)
     arrays = {name: (scale * rng.standard_normal(size)).astype(np.float32) for name, size in sizes.items()}
     arrays |= {name: np.full((), 10.0, np.float32) for name in sizes if name.endswith("kappa")}
@@ -56,8 +56,8 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         algorithm="ppo",
         network=shape,
         tau_network=of_taus,
-        feature_schema=schema_of(cost_model),
-        catalogue_digest=decisions_digest(cost_model.decisions),
+        feature_schema=get_schema(cost_model),
+        catalogue_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256=hashlib.sha256(b"").hexdigest(),
         provenance=Provenance(scenario="congested", seed=seed, timesteps=0, profile_digest="", created_at="2026-01-01T00:00:00+00:00"),
@@ -68,4 +68,4 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
 def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
     """The generalist for a built model, as a site with this description makes it."""
     scenario = scenario or load_scenario("local")
-    return generalist_for(measure_reference(model_dir, scenario), scenario)
+    return pack_generalist(measure_reference(model_dir, scenario), scenario)

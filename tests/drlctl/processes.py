@@ -18,16 +18,16 @@ from typing import Any
 import psutil
 import pytest
 
-from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.runtime.files import cache_dir
+from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages import Message
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller
-from drlctl.site.members import changing_members
+from drlctl.site.members import edit_members
 from tests.runtime.live_helpers import wait_until
 
 START_LIMIT_S = 30.0
@@ -64,7 +64,7 @@ class DaemonProcess:
 
     def __init__(self, site: Path, *arguments: object) -> None:
         prepare_site(site, f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
-        with changing_members(site) as members:
+        with edit_members(site) as members:
             members.has_open_pages = True
         self.site = site
         self.keys = str(site / "keys")
@@ -122,7 +122,7 @@ class Asker:
     """A client that sends messages as a device does."""
 
     def __init__(self, context: Context, address: str) -> None:
-        self.dealer: Dealer = context.dealer(address)
+        self.dealer: Dealer = context.open_dealer(address)
         self._poller = Poller([self.dealer])
 
     def send(self, frames: Sequence[Frame]) -> None:
@@ -173,7 +173,7 @@ class Up:
         for name in ("agents", "drlctl", "envs", "random", "runtime"):
             (project / name).mkdir(parents=True, exist_ok=True)
             (project / name / "__init__.py").write_text("raise ImportError('this is not what drlctl imports')")
-        environment = ENVIRONMENT | {"DRLCTL_CACHE": str(cache_dir())}  # which a test may have set
+        environment = ENVIRONMENT | {"DRLCTL_CACHE": str(get_cache_dir())}  # which a test may have set
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, cwd=project)
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -208,7 +208,7 @@ def up(home: Path, *arguments: object) -> Iterator[Up]:
 @contextlib.contextmanager
 def run_joined(controller: DaemonProcess, tier: str, *options: str) -> Iterator[Process]:
     """Run `drlctl join` with a new token."""
-    token, _ = new_token(controller.site, tier, 3600.0)
+    token, _ = issue_token(controller.site, tier, 3600.0)
     with tempfile.TemporaryDirectory() as folder:
         own = ["--folder", folder, "--name", tier, "--listen", f"tcp://127.0.0.1:{find_free_port()}", "--http", ""]
         process = Process([sys.executable, "-m", "drlctl", "join", token, "--exit-with-parent", *own, *options], tier)

@@ -19,7 +19,7 @@ import typer
 from drlctl.cli import GROUPS, app
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy, complete_scenario
 from drlctl.console.exit_codes import EXIT_CODES
-from drlctl.envs.scenario import shipped_scenarios
+from drlctl.envs.scenario import list_shipped_scenarios
 from drlctl.runtime import errors
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, run_cli
@@ -177,7 +177,7 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     monkeypatch.chdir(tmp_path)
     shutil.copytree(bundle_path, tmp_path / "runs" / "train" / "bundle")
     (tmp_path / "mine.toml").touch()
-    assert complete_scenario("") == [*shipped_scenarios(), "mine.toml"]
+    assert complete_scenario("") == [*list_shipped_scenarios(), "mine.toml"]
     assert complete_policy("le") == ["learned"]
     assert "greedy" in complete_policy("")
     assert complete_model("digits") == ["digits-cnn", "digits-compact", "digits-mlp", "digits-pretrained"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from drlctl import Client
-from drlctl.envs.scenario import load_scenario, shipped_scenarios
+from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.errors import MissingExtra
 from tests.drlctl.processes import ENVIRONMENT, run_cli, up
 from tests.drlctl.site.test_site import environment, free_address, running
@@ -125,7 +125,9 @@ def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -
 
 def test_every_shipped_scenario_is_simulated_without_its_model(tmp_path: Path) -> None:
     """A scenario with a training job is left out, because only a live run can measure that."""
-    names = [name for name in shipped_scenarios() if load_scenario(name).job is None and name != "local"]  # its real links need a profile
+    names = [
+        name for name in list_shipped_scenarios() if load_scenario(name).job is None and name != "local"
+    ]  # its real links need a profile
     code = """
 import sys
 import gymnasium

@@ -56,10 +56,10 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.releases import HeldRelease, Releases
-from drlctl.runtime.placement import placement
+from drlctl.runtime.placement import describe_placement
 from drlctl.runtime.protocol.events import Instruction, LoadRelease, ReleaseLoaded
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames
@@ -220,7 +220,7 @@ class World:
         )
         if parts.total_s() <= seen.deadline_s:
             outcome = replace(outcome, status="ok", latency_s=parts.total_s(), breakdown=parts, exit=decision.exit)
-        return ended_of(self.number, outcome), origin
+        return summarise_outcome(self.number, outcome), origin
 
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
@@ -238,7 +238,7 @@ def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None =
             chunk = Chunk(sha256=message.sha256, offset=message.offset, num_bytes=len(data))
             return [(chunk, pack([np.frombuffer(data[message.offset :][:CHUNK_BYTES], np.uint8)]))]
         supervisor.read(sender, message, at_s)
-        return [(supervisor.rollout(sender), NO_PAYLOAD)]
+        return [(supervisor.make_rollout(sender), NO_PAYLOAD)]
 
     return World(exchange)
 
@@ -260,4 +260,4 @@ def device_on(asker: Asker) -> World:
 
 
 def share_on(place: str, ended: list[Ended]) -> float:
-    return sum(placement(each.decision, true_model().exit_ends) == place for each in ended) / len(ended)
+    return sum(describe_placement(each.decision, true_model().exit_ends) == place for each in ended) / len(ended)

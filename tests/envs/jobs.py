@@ -9,7 +9,7 @@ from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.profile.job_profile import JobProfile, job_digest
+from drlctl.runtime.training.profile.job_profile import JobProfile, hash_job
 
 
 def with_job(scenario: Scenario, profile: Profile, job: TrainingJob | None) -> tuple[Scenario, Profile]:
@@ -26,6 +26,6 @@ def with_job(scenario: Scenario, profile: Profile, job: TrainingJob | None) -> t
 def measured(job: TrainingJob, fit: FitJob) -> JobProfile:
     """A profile's entry for this job."""
     return JobProfile(
-        digest=job_digest(fit), step_s=job.step_s, up_bytes=job.up_bytes, down_bytes=job.down_bytes,
+        digest=hash_job(fit), step_s=job.step_s, up_bytes=job.up_bytes, down_bytes=job.down_bytes,
         aggregation_s=job.aggregation_s, loss_model=job.convergence,
     )  # fmt: skip

@@ -14,7 +14,7 @@ _COUNTS = ("num_rounds", "tau", "num_steps")
 
 
 def job_view(job: npt.NDArray[np.floating[Any]], index: int) -> JobView:
-    """The column `index` as a JobView; the inverse of `job_column`."""
+    """The column `index` as a JobView; the inverse of `make_job_column`."""
     values: dict[str, Any] = dict(zip(JOB_ROWS, job[:, index].tolist(), strict=True))
     counts = {name: int(values[name]) for name in _COUNTS}
     return JobView(**{**values, **counts, "tau_due": values["tau_due"] > 0})

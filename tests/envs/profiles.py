@@ -65,7 +65,7 @@ def make_profile(scenario: Scenario | None = None) -> Profile:
     return Profile(
         model=scenario.model,
         scenario=scenario.name,
-        scenario_digest=scenario.topology_digest(),
+        scenario_digest=scenario.hash_topology(),
         measured_on="nowhere, made by hand",
         measured_at="2026-01-01T00:00:00+00:00",
         classes=tuple(str(digit) for digit in range(10)),
@@ -140,7 +140,7 @@ def _without_first_cut(codec: CodecProfile) -> CodecProfile:
 
 def with_cores(profile: Profile, cores: Cores) -> Profile:
     """The profile of machines with these cores."""
-    machines = {tier: Machine(full_model_s=profile.variants["fp32"].whole_s(tier), emulated=False, cores=cores) for tier in _SPEED}
+    machines = {tier: Machine(full_model_s=profile.variants["fp32"].sum_whole_s(tier), emulated=False, cores=cores) for tier in _SPEED}
     return msgspec.structs.replace(profile, machines=machines)
 
 

@@ -19,7 +19,7 @@ from drlctl.envs.inputs import (
     draw_examples,
     draw_perturbed,
     perturb,
-    perturbed_picture,
+    perturb_picture,
 )
 from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.runtime.errors import InvalidTensor
@@ -93,7 +93,7 @@ def test_a_perturbation_keeps_the_kind_of_picture(name: PerturbationName) -> Non
     """A perturbation is reproducible, keeps shape and dtype, and does not change its input."""
     before = PICTURE.copy()
     config = InputsConfig(perturbation=name)
-    one, same, other = (perturbed_picture(config, 3, index, PICTURE) for index in (5, 5, 6))
+    one, same, other = (perturb_picture(config, 3, index, PICTURE) for index in (5, 5, 6))
     assert (one.shape, one.dtype) == (PICTURE.shape, PICTURE.dtype)
     np.testing.assert_array_equal(PICTURE, before)
     np.testing.assert_array_equal(one, same)

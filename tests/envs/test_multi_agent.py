@@ -33,4 +33,4 @@ def test_each_agent_pays_for_its_own_requests() -> None:
     steps = [single.step(3) for _ in range(FLEET.num_requests)]
     outcomes = [outcome for *_, info in steps for outcome in info["outcomes"]]
     assert sum(returns.values()) == pytest.approx(sum(reward for _, reward, *_ in steps))
-    assert returns["device-2"] == pytest.approx(-sum(single.cost_of(outcome) for outcome in outcomes if outcome.request_id >= 16))
+    assert returns["device-2"] == pytest.approx(-sum(single.compute_cost(outcome) for outcome in outcomes if outcome.request_id >= 16))

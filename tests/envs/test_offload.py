@@ -21,7 +21,7 @@ import drlctl.envs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.make import build_catalogue_costs, make_sim, resolve
-from drlctl.envs.objective import TERMS, cost
+from drlctl.envs.objective import TERMS, compute_cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.register import LIVE_ID, SIM_ID, register_envs
 from drlctl.envs.scenario import load_scenario
@@ -91,7 +91,7 @@ def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
         outcomes += info["outcomes"]
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(300))
     assert ids == sorted(set(ids))
-    assert total == pytest.approx(-sum(cost(env.objective, outcome) for outcome in outcomes))
+    assert total == pytest.approx(-sum(compute_cost(env.objective, outcome) for outcome in outcomes))
     assert info["is_success"] == pytest.approx(np.mean([outcome.status == "ok" for outcome in outcomes]))
 
 

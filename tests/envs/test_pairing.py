@@ -6,15 +6,15 @@ import msgspec
 import pytest
 
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.make import resolve, shipped_profile
-from drlctl.envs.pairing import for_model, pair, stretch_notice
+from drlctl.envs.make import load_shipped_profile, resolve
+from drlctl.envs.pairing import describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from tests.envs.profiles import make_profile
 
-SHIPPED = shipped_profile("digits-cnn")
+SHIPPED = load_shipped_profile("digits-cnn")
 LINK = LinkConfig()
 
 
@@ -72,16 +72,16 @@ def test_a_slower_model_stretches_the_scenario() -> None:
     assert (load.deadline_s, load.rate_per_s, load.calm_s, background.burst_rate_per_s) == (0.8, 12.5, 2.4, 30.0)
     assert (scenario.objective.latency_per_s, scenario.objective.energy_per_joule, scenario.objective.miss) == (1.0, 0.05, 1.0)
     assert scenario.topology.uplink == congested.topology.uplink
-    assert "stretched by 4: deadline 0.8 s, 12.5 requests/s, 20 in bursts" in stretch_notice(congested, scenario)[0]
+    assert "stretched by 4: deadline 0.8 s, 12.5 requests/s, 20 in bursts" in describe_stretch(congested, scenario)[0]
 
 
 def test_no_other_model_changes_the_load() -> None:
     """The scenario's own model, a fast one, and scenarios without emulated speeds keep their times."""
     congested, real = load_scenario("congested"), Scenario(name="real")
-    assert for_model(congested, "digits-cnn", 1.0) == congested
-    assert for_model(congested, "small", 0.002) == congested.of_model("small")
-    assert for_model(real, "big", 1.0) == real.of_model("big")
-    assert stretch_notice(congested, congested) == []
+    assert stretch_to_model(congested, "digits-cnn", 1.0) == congested
+    assert stretch_to_model(congested, "small", 0.002) == congested.replace_model("small")
+    assert stretch_to_model(real, "big", 1.0) == real.replace_model("big")
+    assert describe_stretch(congested, congested) == []
 
 
 def test_background_requests_use_a_variant_that_the_other_model_has() -> None:
@@ -147,7 +147,7 @@ def test_a_slowed_cost_model_is_that_of_the_slowed_profile(name: str) -> None:
     """The controller, which has only a cost model, and the learner, which has the profile, mean the same by a slower tier."""
     scenario, profile = resolve(name, None)
     factors = {"device": 2.0, "edge": 0.5, "cloud": 3.0}
-    of_profile = build_cost_model(profile.slowed(factors), scenario)
+    of_profile = build_cost_model(profile.scale_times(factors), scenario)
     direct = build_cost_model(profile, scenario).slowed(factors)
     for times in ("device_s", "edge_s", "cloud_s"):
         assert getattr(direct, times) == pytest.approx(getattr(of_profile, times), rel=1e-12)

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
-from drlctl.envs.simulation.calibration import calibration_scenario
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
+from drlctl.envs.simulation.calibration import make_calibration_scenario
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.inference.cache import CacheConfig
@@ -20,14 +20,14 @@ from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 
 
-@pytest.mark.parametrize("name", shipped_scenarios())
+@pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_caches_need_no_other_profile(name: str) -> None:
     """Scenarios with and without caches can use the same profile."""
     scenario = load_scenario(name)
     device = msgspec.structs.replace(scenario.topology.device, cache=CacheConfig(), filter=FilterConfig())
     reusing = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=device))
     slower = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=TierConfig(slowdown=99.0)))
-    assert reusing.topology_digest() == scenario.topology_digest() != slower.topology_digest()
+    assert reusing.hash_topology() == scenario.hash_topology() != slower.hash_topology()
 
 
 FILES = """
@@ -95,10 +95,10 @@ def test_a_profile_stays_valid_where_its_project_is_moved(tmp_path: Path) -> Non
     for folder in (tmp_path / "a", tmp_path / "b"):
         folder.mkdir()
         (folder / "mine.toml").write_text(FILES)
-        digests.add(load_scenario(folder / "mine.toml").topology_digest())
+        digests.add(load_scenario(folder / "mine.toml").hash_topology())
     (tmp_path / "mine.toml").write_text(FILES.replace("city", "village"))
     assert len(digests) == 1
-    assert load_scenario(tmp_path / "mine.toml").topology_digest() not in digests
+    assert load_scenario(tmp_path / "mine.toml").hash_topology() not in digests
 
 
 @pytest.mark.parametrize("number", ["nan", "inf", "-inf", "1e999"])
@@ -117,20 +117,20 @@ def test_scenarios_of_earlier_versions_may_say_that_they_predict_no_difficulty()
 
 def test_the_default_digest_stays_the_same() -> None:
     """The digest of a default topology stays the same across versions."""
-    assert Scenario(name="any").topology_digest() == "ee887208aeb33725194520897c63f2610d5a10f0f39cfa230ad34410a8254897"
+    assert Scenario(name="any").hash_topology() == "ee887208aeb33725194520897c63f2610d5a10f0f39cfa230ad34410a8254897"
 
 
 def test_profiles_are_calibrated_without_reuse() -> None:
     """Calibration turns caches off, because they would make tiers look faster."""
     scenario = Scenario(name="any", topology=Topology(edge=TierConfig(cache=CacheConfig())))
-    assert calibration_scenario(scenario).topology == Topology()
+    assert make_calibration_scenario(scenario).topology == Topology()
 
 
 def test_more_edges_need_no_other_profile() -> None:
     """Scenarios with one and with several edges can use the same profile."""
     scenario = Scenario(name="any", topology=Topology(num_edges=3))
-    assert scenario.topology_digest() == Scenario(name="any").topology_digest()
-    assert calibration_scenario(scenario).topology == Topology()
+    assert scenario.hash_topology() == Scenario(name="any").hash_topology()
+    assert make_calibration_scenario(scenario).topology == Topology()
 
 
 def test_retired_keys_are_read_only_with_their_feature_off(tmp_path: Path) -> None:
@@ -157,8 +157,8 @@ def test_a_training_job_has_a_device_for_each_client() -> None:
     table = {"name": "any", "fit": {"data": {"num_clients": 3}, "tau": {"tau": 5}}, "job": {"taus": [1, 5]}}
     scenario = decode_config(table, Scenario, "test")
     assert (scenario.num_devices, Scenario(name="any").num_devices) == (3, 1)
-    assert scenario.topology_digest() == Scenario(name="any").topology_digest()
-    assert calibration_scenario(scenario).job is None
+    assert scenario.hash_topology() == Scenario(name="any").hash_topology()
+    assert make_calibration_scenario(scenario).job is None
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", shipped_scenarios())
+@pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_a_setting_changes_only_its_key(name: str) -> None:
     """All other keys keep their values, and the last setting of a key counts."""
     scenario = load_scenario(name)
@@ -245,12 +245,12 @@ def test_nodes_and_links_by_name(tmp_path: Path) -> None:
     (tmp_path / "site.toml").write_text(NAMED % "trace.jsonl")
     scenario = load_scenario(tmp_path / "site.toml")
     topology = scenario.topology
-    assert (topology.names("device"), topology.names("edge")) == (("old", "old-1", "old-2", "new"), ("rack", "box", "box-1"))
-    assert (topology.servers_of("old-1", 1), topology.servers_of("new", 3)) == (("box", "box-1", "rack"), ("box",))
-    links = [topology.uplink_of(*ends).name for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))]
+    assert (topology.list_names("device"), topology.list_names("edge")) == (("old", "old-1", "old-2", "new"), ("rack", "box", "box-1"))
+    assert (topology.list_servers("old-1", 1), topology.list_servers("new", 3)) == (("box", "box-1", "rack"), ("box",))
+    links = [topology.get_uplink(*ends).name for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))]
     assert links == ["uplink:old", "uplink:old", "uplink:old-2", "uplink:old-1:rack"]
     assert topology.edges["rack"].uplink.rate.path == str(tmp_path / "trace.jsonl")
-    assert scenario.topology_digest() == load_scenario("grocery").topology_digest(), "it needs no profile of its own"
+    assert scenario.hash_topology() == load_scenario("grocery").hash_topology(), "it needs no profile of its own"
     assert load_scenario(tmp_path / "site.toml", settings=["topology.edges.box.count=1"]).topology.num_edges == 2
 
 

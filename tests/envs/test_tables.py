@@ -15,7 +15,7 @@ from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, load_profile, save_profile
-from drlctl.runtime.profiling.tables.assemble import profile_from_tables
+from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 TABLE = """\
@@ -32,7 +32,7 @@ edge,2,0.03,8,1
 def profile(tmp_path: Path) -> Profile:
     """The profile of the table, written and read again."""
     (tmp_path / "phone.csv").write_text(TABLE, encoding="utf-8")
-    save_profile(profile_from_tables([TableConfig(file=str(tmp_path / "phone.csv"))]), tmp_path / "phone.json")
+    save_profile(build_table_profile([TableConfig(file=str(tmp_path / "phone.csv"))]), tmp_path / "phone.json")
     return load_profile(tmp_path / "phone.json")
 
 
@@ -72,7 +72,7 @@ def test_background_requests_need_the_whole_model_on_the_edge(tmp_path: Path) ->
     with pytest.raises(
         InvalidConfig, match=r"has \[background\] requests to the edge, but phone.csv has no times of the whole model there"
     ):
-        resolve("congested", profile_from_tables([TableConfig(file=str(tmp_path / "phone.csv"))]))
+        resolve("congested", build_table_profile([TableConfig(file=str(tmp_path / "phone.csv"))]))
 
 
 def test_a_table_cannot_run_live(profile: Profile) -> None:

@@ -20,7 +20,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE
@@ -63,7 +63,7 @@ def keep_model(folder: Path, scratch: Path) -> None:
     inputs = [manifest.decode(np.frombuffer(picture.getvalue(), np.uint8))]
     outputs = {variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist() for variant in manifest.variants}
     write_lines(folder / "answers.json", KeptAnswers(manifest.version, picture.getvalue(), outputs))
-    save_profile(profile := reference_profile(model), folder / "profile.json")
+    save_profile(profile := build_reference_profile(model), folder / "profile.json")
     write_lines(folder / "profile-values.json", plain(profile))
 
 
@@ -75,7 +75,7 @@ def keep_bundle(folder: Path) -> None:
         for rate, backlog_s, deadline_s in itertools.product((1e4, 1e5, 1e6, 1e7), (0.0, 0.05, 0.5), (0.05, 0.3))
     ]
     policy = BundlePolicy(bundle)
-    cases = [(observation, policy.decide(observation), float(policy.scores(observation).max())) for observation in observations]
+    cases = [(observation, policy.decide(observation), float(policy.compute_scores(observation).max())) for observation in observations]
     write_lines(folder / "decisions.json", KeptDecisions(bundle.manifest.digest, cases))
 
 

@@ -108,7 +108,7 @@ def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> N
     policy = BundlePolicy(bundle)
     for observation, decision, score in kept.cases:
         assert policy.decide(observation) == decision, ADVICE
-        assert policy.scores(observation).max() == pytest.approx(score, rel=1e-3, abs=1e-3), ADVICE
+        assert policy.compute_scores(observation).max() == pytest.approx(score, rel=1e-3, abs=1e-3), ADVICE
     assert len({decision for _, decision, _ in kept.cases}) > 1
 
 

@@ -8,7 +8,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.inference.thumbnails import thumbnail
+from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -96,7 +96,7 @@ def work_of(
 
 def looked(inspect: Inspect, at_s: float) -> Inspected:
     """The result of an Inspect that began LOOK_S before `at_s`."""
-    small = thumbnail(unpack(inspect.payload).tensors[0], inspect.thumbnail_side) if inspect.thumbnail_side else None
+    small = make_thumbnail(unpack(inspect.payload).tensors[0], inspect.thumbnail_side) if inspect.thumbnail_side else None
     return Inspected(
         request_id=inspect.request_id,
         payload=inspect.payload,

@@ -15,13 +15,13 @@ import pytest
 from drlctl.runtime import files
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.files import (
-    below,
-    cache_dir,
-    locked,
-    models_dir,
-    private_temporary_dir,
+    get_cache_dir,
+    get_models_dir,
+    hold_lock,
+    make_private_temporary_dir,
     read_json,
     replace_directory,
+    resolve_below,
     write_atomically,
     write_json,
 )
@@ -67,8 +67,8 @@ def test_names_that_lead_out_of_a_folder(tmp_path: Path, name: str) -> None:
     """Absolute names, `..` and symbolic links do not reach other files."""
     (tmp_path / "link").symlink_to("/etc")
     (tmp_path / "loop").symlink_to("loop")
-    assert below(tmp_path, name) is None
-    assert below(tmp_path, "deep/file") == tmp_path.resolve() / "deep" / "file"
+    assert resolve_below(tmp_path, name) is None
+    assert resolve_below(tmp_path, "deep/file") == tmp_path.resolve() / "deep" / "file"
 
 
 def test_a_failed_write_keeps_the_old_folder(tmp_path: Path) -> None:
@@ -114,16 +114,16 @@ def test_a_broken_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_a_lock_has_one_holder(tmp_path: Path) -> None:
     """A lock has one holder, and is released after the block."""
     path = tmp_path / "lock"
-    with locked(path), pytest.raises(BlockingIOError), locked(path, wait=False):
+    with hold_lock(path), pytest.raises(BlockingIOError), hold_lock(path, wait=False):
         pass
-    with locked(path, wait=False):
+    with hold_lock(path, wait=False):
         pass
 
 
 def test_a_file_system_without_locks_stops_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On file systems without locks, the block runs without one."""
     monkeypatch.setattr(fcntl, "flock", refusing(errno.ENOLCK))
-    with locked(tmp_path / "lock", wait=False):
+    with hold_lock(tmp_path / "lock", wait=False):
         pass
 
 
@@ -137,8 +137,8 @@ def test_the_cache_of_a_user_without_a_home_folder(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     for name in ("HOME", "XDG_CACHE_HOME", "DRLCTL_CACHE"):
         monkeypatch.delenv(name, raising=False)
-    assert cache_dir() == private_temporary_dir() / "cache"
-    assert private_temporary_dir().parent == tmp_path
+    assert get_cache_dir() == make_private_temporary_dir() / "cache"
+    assert make_private_temporary_dir().parent == tmp_path
 
 
 def test_a_folder_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +147,7 @@ def test_a_folder_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest
     (tmp_path / "theirs").mkdir()
     (tmp_path / f"drlctl-{os.getuid()}").symlink_to(tmp_path / "theirs")
     with pytest.raises(InvalidConfig, match="another user"):
-        private_temporary_dir()
+        make_private_temporary_dir()
 
 
 def test_what_is_written_is_read(tmp_path: Path) -> None:
@@ -180,4 +180,4 @@ def test_own_models_are_outside_the_cache_unless_only_that_is_set(monkeypatch: p
     }
     for variable, folder in folders.items():
         monkeypatch.setenv(variable, "/set")
-        assert models_dir() == Path(folder)
+        assert get_models_dir() == Path(folder)

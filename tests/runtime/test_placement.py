@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.placement import choice, placement
+from drlctl.runtime.placement import describe_choice, describe_placement
 
 CASES = (
     ((7, 7), 1, "device"),
@@ -22,12 +22,12 @@ CASES = (
 @pytest.mark.parametrize(("cuts", "exit", "name"), CASES)
 def test_placements_by_hand(cuts: tuple[int, int], exit: int, name: str) -> None:
     """Each combination of tiers has its name, also with an early exit."""
-    assert placement(Decision(model="m", variant="fp32", cuts=cuts, exit=exit), (3, 7)) == name
+    assert describe_placement(Decision(model="m", variant="fp32", cuts=cuts, exit=exit), (3, 7)) == name
 
 
 def test_every_placement_has_a_place_in_reports() -> None:
     """Reports list all placements."""
-    names = {placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,)) for p in range(5) for q in range(p, 5)}
+    names = {describe_placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,)) for p in range(5) for q in range(p, 5)}
     assert names == {"device", "device+edge", "edge", "device+edge+cloud", "device+cloud", "edge+cloud", "cloud"}
 
 
@@ -45,4 +45,4 @@ def test_every_placement_has_a_place_in_reports() -> None:
 def test_choices_by_hand(cuts: tuple[int, int], codec: str, name: str) -> None:
     """A choice says what the device sends, and where to."""
     decision = Decision(model="m", variant="fp32", cuts=cuts, exit=0, codec=codec)
-    assert choice(decision, placement(decision, (7,))) == name
+    assert describe_choice(decision, describe_placement(decision, (7,))) == name

@@ -14,7 +14,7 @@ from PIL import Image
 
 from drlctl.runtime.errors import InvalidPicture
 from drlctl.runtime.pictures import Frame, read_header, read_picture
-from drlctl.runtime.plain_jpeg import plain_size
+from drlctl.runtime.plain_jpeg import read_plain_size
 
 FRAME = Frame(16, 16)
 
@@ -45,7 +45,7 @@ def turned() -> Image.Exif:
 )
 def test_the_pixels_are_those_of_pillow(content: bytes, size: tuple[int, int] | None, tmp_path: Path) -> None:
     (file := tmp_path / "a.jpg").write_bytes(content)
-    assert plain_size(content) == size
+    assert read_plain_size(content) == size
     assert read_header(content) == read_header(file)
     assert read_picture(memoryview(content), "RGB", FRAME).tobytes() == read_picture(file, "RGB", FRAME).tobytes()
 
@@ -59,7 +59,7 @@ def test_a_damaged_file_is_refused_or_has_the_size_that_pillow_reads(changes: di
     except InvalidPicture:
         return
     assert picture.size == (16, 16)
-    if (size := plain_size(content)) is not None:
+    if (size := read_plain_size(content)) is not None:
         assert Image.open(io.BytesIO(content)).size == size
 
 

@@ -6,15 +6,15 @@ from collections import Counter
 
 import pytest
 
-from drlctl.runtime.routes import Leg, Route, Router, Routing, finish_s, new_router, note_choice, note_request, score
+from drlctl.runtime.routes import Leg, Route, Router, Routing, estimate_finish_s, make_router, note_choice, note_request, score
 
 
 def test_the_time_of_a_leg_by_hand() -> None:
     """The server works off its backlog while the payload travels. Work that it only passes on does not wait for it."""
     leg = Leg(queue_s=0.01, rate_bytes_per_s=1e6, delay_s=0.01, backlog_s=0.05, time_factor=2.0)
-    assert finish_s(leg, 0.0, 10_000, 0.02) == pytest.approx(0.05 + 0.04)
-    assert finish_s(leg, 0.1, 10_000, 0.02) == pytest.approx(0.1 + 0.01 + 0.01 + 0.04)
-    assert finish_s(leg, 0.0, 10_000, 0.0) == pytest.approx(0.01 + 0.01 + 0.01)
+    assert estimate_finish_s(leg, 0.0, 10_000, 0.02) == pytest.approx(0.05 + 0.04)
+    assert estimate_finish_s(leg, 0.1, 10_000, 0.02) == pytest.approx(0.1 + 0.01 + 0.01 + 0.04)
+    assert estimate_finish_s(leg, 0.0, 10_000, 0.0) == pytest.approx(0.01 + 0.01 + 0.01)
 
 
 def choices(router: Router, routes: list[Route], number: int = 1) -> list[int]:
@@ -28,7 +28,7 @@ def choices(router: Router, routes: list[Route], number: int = 1) -> list[int]:
 
 def router_of(routing: Routing) -> Router:
     """Its usual request takes 0.1 s on the usual edge."""
-    return new_router(routing, "device", num_devices=4, deadline_s=1.0)
+    return make_router(routing, "device", num_devices=4, deadline_s=1.0)
 
 
 def test_round_robin_takes_turns_whatever_it_knows() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.batch_cost import fixed_fractions
+from drlctl.runtime.inference.batch_cost import find_fixed_fractions
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import ONE_TENANT
@@ -42,7 +42,7 @@ def test_default_is_one_tenant_and_no_batches() -> None:
     """By default, there is one tenant and no batching."""
     for tier in (Topology().device, Topology().edge, Topology().cloud):
         assert (tier.tenancy, tier.batching) == (ONE_TENANT, NO_BATCHING)
-    assert Topology().emulation_notice() == []
+    assert Topology().describe_emulation() == []
 
 
 def test_a_file_switches_them_on() -> None:
@@ -50,7 +50,7 @@ def test_a_file_switches_them_on() -> None:
     edge = topology(GOOD).edge
     assert [(tenant.name, tenant.weight) for tenant in edge.tenancy.tenants] == [("quiet", 2.0), ("noisy", 1.0)]
     assert edge.batching.max_batch == 8
-    assert any("MODELLED, 30%" in line for line in topology(GOOD).emulation_notice())
+    assert any("MODELLED, 30%" in line for line in topology(GOOD).describe_emulation())
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_mistakes_name_the_key(old: str, new: str, words: str) -> None:
 def test_cost_of_batches_is_as_configured_or_measured(digits_model: Path) -> None:
     """The fixed fraction is measured only if batching is on and the configuration has none."""
     engine = Engine(digits_model)
-    assert fixed_fractions(engine, NO_BATCHING) == {}
-    assert fixed_fractions(engine, BatchingConfig(max_batch=4, fixed_fraction=0.3)) == dict.fromkeys(engine.manifest.variants, 0.3)
-    measured = fixed_fractions(engine, TierConfig(batching=BatchingConfig(max_batch=4)).batching)
+    assert find_fixed_fractions(engine, NO_BATCHING) == {}
+    assert find_fixed_fractions(engine, BatchingConfig(max_batch=4, fixed_fraction=0.3)) == dict.fromkeys(engine.manifest.variants, 0.3)
+    measured = find_fixed_fractions(engine, TierConfig(batching=BatchingConfig(max_batch=4)).batching)
     assert measured.keys() == engine.manifest.variants.keys()
     assert all(0 <= share <= 1 for share in measured.values())

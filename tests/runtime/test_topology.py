@@ -22,7 +22,7 @@ def test_a_scenario_switches_reuse_with_a_table() -> None:
     assert topology.device.cache == CacheConfig(max_bytes=1000)
     assert topology.device.filter == FilterConfig(threshold=3.0)
     assert (topology.edge.cache, topology.cloud.cache) == (CacheConfig(), CacheConfig(ttl_s=5.0))
-    assert topology.without_reuse() == Topology()
+    assert topology.strip_reuse() == Topology()
     assert (Topology().device.cache, Topology().device.filter) == (None, None)
 
 

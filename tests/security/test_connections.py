@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 import zmq
 
-from drlctl.runtime.keys.identity import OwnKey, new_seed, with_key
+from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import Refused, Result, Span
 from drlctl.runtime.node.sockets import NodeSockets
@@ -25,7 +25,7 @@ from tests.runtime.protocol.test_reused_ids import answered
 from tests.runtime.protocol_helpers import LOGITS, computed, make_node, runs, work
 from tests.runtime.transport.test_connections import Forwarder, delivered
 
-PEER = OwnKey(new_seed())
+PEER = OwnKey(generate_seed())
 
 
 @pytest.fixture
@@ -59,9 +59,9 @@ class Wiretap(Forwarder):
 def test_a_message_can_be_neither_read_nor_changed_on_its_way(keys: Path) -> None:
     with (
         Context(str(keys)) as context,
-        closing(context.router()) as router,
+        closing(context.open_router()) as router,
         closing(Wiretap(router.address)) as tap,
-        closing(context.dealer(with_key(tap.address, context.keyring.own.public), own=PEER)) as dealer,
+        closing(context.open_dealer(insert_key(tap.address, context.keyring.own.public), own=PEER)) as dealer,
     ):
         assert delivered(dealer, router, [b"a secret"])[1] == [b"a secret"]
         assert b"CURVE" in tap.seen
@@ -75,10 +75,10 @@ def test_a_message_can_be_neither_read_nor_changed_on_its_way(keys: Path) -> Non
 
 def test_a_missing_list_allows_nobody(keys: Path) -> None:
     keyring = Keyring(keys)
-    assert keyring.holder(PEER.curve_public)
+    assert keyring.find_holder(PEER.curve_public)
     (keys / "allowed.json").unlink()
     keyring.refresh()
-    assert keyring.holder(PEER.curve_public) is None
+    assert keyring.find_holder(PEER.curve_public) is None
 
 
 def test_a_devices_answer_is_refused_counted_and_logged(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -86,7 +86,7 @@ def test_a_devices_answer_is_refused_counted_and_logged(keys: Path, caplog: pyte
     with (
         Context(str(keys)) as context,
         closing(NodeSockets(context, "tcp://127.0.0.1:*", Permissions("edge", context.keyring), 30.0)) as sockets,
-        closing(context.dealer(sockets.router.address, own=PEER)) as thief,
+        closing(context.open_dealer(sockets.router.address, own=PEER)) as thief,
     ):
         wait_until(lambda: thief.send(to_frames(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS])), "a connection")
         assert sockets.poller.wait(30.0)
@@ -129,6 +129,10 @@ def test_nobody_can_guess_the_id_of_another_peer(keys: Path) -> None:
     ids = []
     for _ in range(2):
         ctypes.CDLL(None).srand(1)  # as in a new process
-        with Context(str(keys)) as context, closing(context.router()) as router, closing(context.dealer(router.address, own=PEER)) as peer:
+        with (
+            Context(str(keys)) as context,
+            closing(context.open_router()) as router,
+            closing(context.open_dealer(router.address, own=PEER)) as peer,
+        ):
             ids.append(delivered(peer, router, [b"request"])[0])
     assert ids[0] != ids[1]

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.__main__ import main
-from drlctl.operate.services import controller_unit, node_unit
-from drlctl.operate.systemd_units import unit_text
+from drlctl.operate.services import make_controller_unit, make_node_unit
+from drlctl.operate.systemd_units import format_unit
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import WrongContent
@@ -38,8 +38,8 @@ def test_any_file_of_a_command_is_for_its_owner(tmp_path: Path, monkeypatch: pyt
 
 
 def test_the_services_start_again(tmp_path: Path) -> None:
-    for unit in (controller_unit(tmp_path), node_unit(tmp_path)):
-        assert "Restart=always" in unit_text(unit, "root").splitlines()
+    for unit in (make_controller_unit(tmp_path), make_node_unit(tmp_path)):
+        assert "Restart=always" in format_unit(unit, "root").splitlines()
 
 
 @pytest.mark.parametrize(("token", "stays"), [("a" * 11, False), ("a" * 12, True)])

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.operate.joined_node import node_config
+from drlctl.operate.joined_node import make_node_config
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, TauSpec
@@ -37,7 +37,7 @@ def test_a_trainer_signs_again_every_minute(tmp_path: Path, monkeypatch: pytest.
     with FitSession(JOB, {"edge": AssignedRole(address="", role="root")}, keys=str(tmp_path)) as session:
         for now_s in (0, 59, 61, 122):
             monkeypatch.setattr("time.time", lambda now_s=now_s: now_s)
-            signed_at_s.append(read_invitation(Keyring(tmp_path), session._signed_invitation()).signed_at_s)
+            signed_at_s.append(read_invitation(Keyring(tmp_path), session._make_invitation()).signed_at_s)
     assert signed_at_s == [0, 0, 61, 122]
 
 
@@ -51,21 +51,21 @@ def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(tmp_path: Path, monkeypat
         hand(device, last, now_s)
         device.tick(now_s)
         assert bool(device.job) == (now_s <= 600)
-    assert Permissions("device", None).refusal("up", FitQuery(request_id=1, job=JOB.name), None)
+    assert Permissions("device", None).find_refusal("up", FitQuery(request_id=1, job=JOB.name), None)
 
 
 def test_a_trainer_cannot_copy_private_data(tmp_path: Path) -> None:
     copying = FitJob(architecture="centralised", data=DataSpec(private=False))
-    node_config(tmp_path, make_machine("device")).training.resolve(copying)
+    make_node_config(tmp_path, make_machine("device")).training.resolve(copying)
     with pytest.raises(NotAllowed, match="private"):
-        node_config(tmp_path, make_machine("device"), "fit.data.private = true").training.resolve(copying)
+        make_node_config(tmp_path, make_machine("device"), "fit.data.private = true").training.resolve(copying)
 
 
 @pytest.mark.parametrize(("architecture", "cut"), [("centralised", 0), ("split", 1)])
 def test_no_job_copies_the_examples_of_a_joined_device(tmp_path: Path, architecture: str, cut: int) -> None:
     machine = replace(make_machine("device"), options=NodeOptions(data={"stock": str(tmp_path)}))
     with pytest.raises(NotAllowed, match="stay on this node"):
-        node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, cut=cut, data=DataSpec(source="stock")))
+        make_node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, cut=cut, data=DataSpec(source="stock")))
 
 
 def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def mib(num_bytes: int) -> str:
 
 def test_the_page_has_the_numbers_of_the_code() -> None:
     """Other tests check these limits with smaller numbers."""
-    node_bytes = inspect.signature(Context.router).parameters["stranger_bytes"].default
+    node_bytes = inspect.signature(Context.open_router).parameters["stranger_bytes"].default
     phrases = [
         f"files | {guard.MAX_STRANGERS:,} connections, {mib(STRANGER_BYTES)} of traffic",
         f"| {mib(guard.BUDGET_BYTES)} of unfinished, unread and unsent messages, and {mib(guard.KEY_BYTES)} for each key",
@@ -58,11 +58,11 @@ def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatc
     make_keys(tmp_path)
     keyring = Keyring(tmp_path)
     watching = guard.ConnectionGuard(1, keyring, 0)
-    watching.opened(1000)
+    watching.add_connection(1000)
     watching.accounts[b"peer"] = guard.PeerAccount(1000, keyring.own.curve_public)
     watching.check()
     assert watching.pause_s == guard.TRUSTED_CHECK_S
-    watching.opened(1001)
+    watching.add_connection(1001)
     assert watching.pause_s == guard.CHECK_S
 
 

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from drlctl.operate.founding import new_token
-from drlctl.operate.joined_node import node_config, pages_of
+from drlctl.operate.founding import issue_token
+from drlctl.operate.joined_node import configure_pages, make_node_config
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import (
     ChunkQuery,
@@ -27,8 +27,8 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.runtime.messages.site import MemberKind
-from drlctl.site.machine import Machine, own_key, read_machine
-from drlctl.site.members import changing_members
+from drlctl.site.machine import Machine, ensure_own_key, read_machine
+from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import decode_token, encode_token, to_sign
 from tests.drlctl.site.test_joining import TOKEN, Site, reason
@@ -44,8 +44,8 @@ def make_machine(tier: Tier) -> Machine:
 
 
 def add_member(site: VirtualSite, kind: MemberKind) -> OwnKey:
-    key = OwnKey(new_seed())
-    with changing_members(site.folder) as members:
+    key = OwnKey(generate_seed())
+    with edit_members(site.folder) as members:
         members.add(kind, key.public, kind)
     site.pass_time(1)
     site.pass_time(1)
@@ -59,11 +59,11 @@ def gets_files(site: VirtualSite, key: OwnKey) -> bool:
 
 
 def test_by_default_a_device_serves_only_its_host_and_a_server_has_keys_and_no_pages(tmp_path: Path) -> None:
-    device = node_config(tmp_path, make_machine("device"))
+    device = make_node_config(tmp_path, make_machine("device"))
     assert (device.listen, device.keys) == ("tcp://127.0.0.1:7001", "")
     for tier in ("edge", "cloud"):
-        assert node_config(tmp_path, make_machine(tier)).keys
-        assert pages_of(tmp_path, make_machine(tier)) is None
+        assert make_node_config(tmp_path, make_machine(tier)).keys
+        assert configure_pages(tmp_path, make_machine(tier)) is None
 
 
 def test_a_token_has_the_controllers_public_key_and_its_own_secret(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_a_token_has_the_controllers_public_key_and_its_own_secret(tmp_path: Pat
 
 @pytest.mark.parametrize("valid_s", [60, -60])
 def test_a_token_reads_nothing(site: VirtualSite, valid_s: float) -> None:
-    key = decode_token(new_token(site.folder, "edge", valid_s)[0]).key
+    key = decode_token(issue_token(site.folder, "edge", valid_s)[0]).key
     assert site.admits(key)
     for query in (StatusQuery(request_id=1), MembershipQuery(request_id=1), DeviceCall(request_id=1, device="pi", caller=1)):
         assert isinstance(site.ask(key, query), Refused)
@@ -87,9 +87,9 @@ def test_an_expired_token_hears_why_for_a_week(tmp_path: Path) -> None:
     recent = site.token(valid_s=3600 - WEEK_S)
     old = site.token(valid_s=-3600 - WEEK_S)
     site.token()  # old tokens are forgotten when a new one is made
-    assert Keyring(tmp_path / "keys").holder(recent.key.curve_public)
+    assert Keyring(tmp_path / "keys").find_holder(recent.key.curve_public)
     assert "expired at" in reason(site.join(recent, "pi"))
-    assert Keyring(tmp_path / "keys").holder(old.key.curve_public) is None
+    assert Keyring(tmp_path / "keys").find_holder(old.key.curve_public) is None
 
 
 def test_the_commands_revoke_a_token_and_show_who_has_used_it(tmp_path: Path) -> None:
@@ -107,8 +107,8 @@ def test_only_machines_copy_released_files(site: VirtualSite) -> None:
 
 
 def test_devices_are_told_of_a_person_at_once(site: VirtualSite) -> None:
-    token = decode_token(new_token(site.folder, "trainer", 60)[0]).key
-    key = OwnKey(new_seed())
+    token = decode_token(issue_token(site.folder, "trainer", 60)[0]).key
+    key = OwnKey(generate_seed())
     assert site.admits(token)
     site.ask(token, JoinQuery(request_id=1, name="ada", key=key.public, proof=key.sign(to_sign(token.public))))
     site.machines["pi"].take_turn()
@@ -123,7 +123,7 @@ def test_only_a_trainer_reads_the_list_of_machines(site: VirtualSite) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_member_admits_anybody(site: VirtualSite, kind: MemberKind) -> None:
     key = add_member(site, kind)
-    friend = OwnKey(new_seed())
+    friend = OwnKey(generate_seed())
     query = JoinQuery(request_id=1, name="friend", key=friend.public, proof=friend.sign(to_sign(key.public)))
     assert "does not know this token" in reason(site.ask(key, query))
     assert not site.admits(friend)
@@ -139,8 +139,8 @@ def test_no_member_releases_anything(site: VirtualSite, kind: MemberKind) -> Non
     with pytest.raises(InvalidRelease, match="no trusted key"):
         site.daemon._source.load(forged.release.number)
     for machine in site.machines.values():
-        own = own_key(machine.folder)
-        assert Keyring(machine.folder / "keys").signers() - {own.public} == {site.key.public}
+        own = ensure_own_key(machine.folder)
+        assert Keyring(machine.folder / "keys").read_signers() - {own.public} == {site.key.public}
 
 
 def test_the_first_machine_is_client_trainer_and_operator(site: VirtualSite) -> None:
@@ -175,7 +175,7 @@ def test_remove_names_an_absent_machine_which_hears_of_it_later(site: VirtualSit
 def test_a_full_disk_of_a_machine_does_not_delay_a_removal(site: VirtualSite) -> None:
     box = site.machines["box"]
     site.full_disks.add(box.folder)
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.remove("pi")
     site.pass_time(1)  # the controller tells it
     site.pass_time(1)
@@ -195,10 +195,10 @@ def test_join_takes_its_token_from_the_environment_and_gives_up_its_data(tmp_pat
     joined = run("join", "--folder", tmp_path, "--data", f"stock={tmp_path}")
     assert joined.exit_code == 0, joined.stderr
     assert TOKEN in join.call_args.args
-    assert "stock" in node_config(tmp_path, read_machine(tmp_path)).training.data
+    assert "stock" in make_node_config(tmp_path, read_machine(tmp_path)).training.data
     monkeypatch.delenv("DRLCTL_TOKEN")
     assert run("join", "--folder", tmp_path, "--data", "").exit_code == 0
-    assert node_config(tmp_path, read_machine(tmp_path)).training.data == {}
+    assert make_node_config(tmp_path, read_machine(tmp_path)).training.data == {}
 
 
 def test_all_connections_of_a_key_share_half_of_each_second(site: VirtualSite) -> None:
@@ -209,7 +209,7 @@ def test_all_connections_of_a_key_share_half_of_each_second(site: VirtualSite) -
         answered.append(peer)
         site.now_s += 0.125
 
-    site.router.sender = site.keyring.holder(site.machines["pi"].key.curve_public)
+    site.router.sender = site.keyring.find_holder(site.machines["pi"].key.curve_public)
     site.router.recv = lambda: (site.connect(), [])
     site.daemon._answer = answer
     site.daemon._serve(site.router)

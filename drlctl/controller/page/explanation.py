@@ -9,10 +9,10 @@ import numpy as np
 
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.controller.history import DecisionBasis, Request
-from drlctl.controller.page.snapshot import DecisionText, RequestRow, choice_of, decider_of, row_of
+from drlctl.controller.page.snapshot import DecisionText, RequestRow, describe_choice, describe_decider, make_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.cost.speeds import at_speeds
+from drlctl.envs.cost.speeds import fit_to_speeds
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import PATH, TIERS, Decision, DecisionOrigin, Observation
@@ -55,10 +55,10 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
     candidates = []
     if origin is not None and request.basis is not None and origin.reason in ("policy", "drift"):
         with np.errstate(all="ignore"):
-            candidates = _candidates(origin, request.basis, request.ended.decision)
+            candidates = _list_candidates(origin, request.basis, request.ended.decision)
     return Explanation(
-        request=row_of(request, policies),
-        decider=decider_of(request),
+        request=make_row(request, policies),
+        decider=describe_decider(request),
         deadline_s=request.ended.deadline_s,
         parts_s=request.ended.parts_s,
         observation=origin.observation if origin is not None else None,
@@ -69,34 +69,34 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
 def _fit_cost_model(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> CostModel:
     """The catalogue with the device's speeds.  If a chooser took a decision outside of it, that one is added."""
     model = basis.policy.bundle.manifest.cost_model
-    if taken is not None and taken.candidate() not in model and taken.candidate() in basis.policy.cost_model:
-        model = basis.policy.cost_model.restrict([*model.decisions, taken.candidate()])
-    model = at_speeds(model, basis.speeds)
+    if taken is not None and taken.to_candidate() not in model and taken.to_candidate() in basis.policy.cost_model:
+        model = basis.policy.cost_model.restrict([*model.decisions, taken.to_candidate()])
+    model = fit_to_speeds(model, basis.speeds)
     if origin.reason != "drift":
         return model
     ratios = {drift.part: drift.ratio for drift in basis.drift if drift.model == model.model}
     return model.slowed({tier: ratios.get(tier, 1.0) for tier in TIERS})
 
 
-def _candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> list[Candidate]:
+def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> list[Candidate]:
     model = _fit_cost_model(origin, basis, taken)
     raw = RawState.from_observation(origin.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
-    with_queues = predictor.cost_with_queues(predictor.run(raw))[:, 0]
+    with_queues = predictor.compute_queue_cost(predictor.run(raw))[:, 0]
     scores = -with_queues
     preferences = None
     if origin.reason == "policy" and not basis.policy.chooser:
-        scores = BundlePolicy(basis.policy.bundle.fitted(model)).scores(origin.observation)
+        scores = BundlePolicy(basis.policy.bundle.replace_cost_model(model)).compute_scores(origin.observation)
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
-    best_of = {choice_of(model.decisions[index], model).place: index for index in reversed(ranked)}
-    chosen = model.find(taken) if taken is not None and taken.candidate() in model else None
+    best_of = {describe_choice(model.decisions[index], model).place: index for index in reversed(ranked)}
+    chosen = model.find(taken) if taken is not None and taken.to_candidate() in model else None
     shown = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}
     errors = model.mean("expected_error")
     return [
         Candidate(
-            choice=choice_of(model.decisions[index], model),
+            choice=describe_choice(model.decisions[index], model),
             is_chosen=index == chosen,
             parts_s=[float(getattr(predicted, f"{part}_s")[0, index]) for part in PATH],
             latency_s=float(predicted.latency_s[0, index]),

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from drlctl.controller.history import SPAN_S, STEP_S, Event, Point, Request, point_of
+from drlctl.controller.history import SPAN_S, STEP_S, Event, Point, Request, compute_point
 from drlctl.controller.roster import ReportingDevice
-from drlctl.controller.summary import routes_of
+from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor
 from drlctl.envs.cost.model import CostModel
 from drlctl.monitoring.health import shorten_problems
@@ -18,7 +18,7 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import Decision, Drift, LinkView, NodeTelemetry, RolloutView, Status
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
-from drlctl.runtime.placement import placement
+from drlctl.runtime.placement import describe_placement
 
 SHOWN_REQUESTS = 10
 SHOWN_DECISIONS = 6
@@ -89,14 +89,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     span_s: float = SPAN_S
 
 
-def snapshot(supervisor: Supervisor) -> Snapshot:
+def take_snapshot(supervisor: Supervisor) -> Snapshot:
     """The present state.  Any thread may call it."""
     history = supervisor.history
     policies = supervisor.loaded.policies
     drift = supervisor.drift
     now_s = history.clock()
-    requests = history.requests.entries()[::-1]
-    recent, recent_s = history.recent()
+    requests = history.requests.list_entries()[::-1]
+    recent, recent_s = history.list_recent()
     by_device: dict[str, list[Request]] = {}
     for request in recent:
         by_device.setdefault(request.device, []).append(request)
@@ -105,8 +105,8 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
-    shown = _worst(devices, [*(problem.machine for problem in (*worst, *problems)), *(name for name, _ in misses.most_common())])
-    routes = routes_of(supervisor, recent)
+    shown = _choose_worst(devices, [*(problem.machine for problem in (*worst, *problems)), *(name for name, _ in misses.most_common())])
+    routes = map_routes(supervisor, recent)
     return Snapshot(
         at_s=now_s,
         policies={model: policy.chooser or policy.digest[:12] for model, policy in policies.items()},
@@ -114,22 +114,22 @@ def snapshot(supervisor: Supervisor) -> Snapshot:
         rollout=supervisor.view,
         problems=worst,
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
-        devices=[_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
+        devices=[_build_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
         num_devices=len(devices),
         num_faulty=len({problem.machine for problem in problems} & drift.keys()),
         routes=routes,
-        recent=point_of(recent) if recent else None,
+        recent=compute_point(recent) if recent else None,
         recent_s=recent_s,
         decisions=[(_describe(decision, policies), number) for decision, number in decisions],
-        deciders=Counter(map(decider_of, recent)).most_common(),
-        points=history.points(),
-        latest=[row_of(request, policies) for request in requests[:SHOWN_REQUESTS]],
-        missed=[row_of(request, policies) for request in history.missed.entries()[::-1][:SHOWN_REQUESTS]],
-        events=history.events.entries()[::-1],
+        deciders=Counter(map(describe_decider, recent)).most_common(),
+        points=history.list_points(),
+        latest=[make_row(request, policies) for request in requests[:SHOWN_REQUESTS]],
+        missed=[make_row(request, policies) for request in history.missed.list_entries()[::-1][:SHOWN_REQUESTS]],
+        events=history.events.list_entries()[::-1],
     )
 
 
-def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:
+def _choose_worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:
     """The devices to show.  `troubled`: names, the worst first.  The order changes rarely, so that one can choose from the list."""
     if len(devices) <= SHOWN_DEVICES:
         return devices
@@ -137,7 +137,7 @@ def _worst(devices: list[ReportingDevice], troubled: list[str]) -> list[Reportin
     return sorted(devices, key=lambda device: device.name not in worst)[:SHOWN_DEVICES]
 
 
-def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
+def _build_view(device: ReportingDevice, requests: Sequence[Request], span_s: float, drift: tuple[Drift, ...]) -> DeviceView:
     cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
     home = device.report.routes[0].edge if device.report.routes else ""
     at_home = [request for request in requests if request.ended.route in ("", home) or not home]
@@ -155,7 +155,7 @@ def _view(device: ReportingDevice, requests: Sequence[Request], span_s: float, d
     )
 
 
-def row_of(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
+def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
     """A request in short."""
     return RequestRow(
         number=request.number,
@@ -176,22 +176,24 @@ def _describe(decision: Decision | None, policies: Mapping[str, ModelPolicy]) ->
     policy = policies.get(decision.model)
     if policy is None or decision.exit >= len(policy.cost_model.exit_ends):
         return DecisionText(decision.model, decision.label())
-    text = choice_of(decision, policy.cost_model)
+    text = describe_choice(decision, policy.cost_model)
     if len(policies) == 1:
         return text
     return DecisionText(text.place, f"{decision.model}: {text.detail}")
 
 
-def choice_of(decision: Decision, cost_model: CostModel) -> DecisionText:
+def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
     """The tiers that compute, and the rest of the decision."""
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
     if cost_model.models:
         details = [decision.variant, " then ".join(cost_model.models[0 if decision.early_exit else decision.exit : decision.exit + 1])]
-    return DecisionText(placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity")))
+    return DecisionText(
+        describe_placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity"))
+    )
 
 
-def decider_of(request: Request) -> str:
+def describe_decider(request: Request) -> str:
     """The policy, rule or client whose decision was carried out."""
     by = request.ended.decided_by
     if by != "fallback":

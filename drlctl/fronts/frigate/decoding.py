@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from drlctl.runtime.artifacts.reading import Reading
-from drlctl.runtime.errors import InvalidModel, unknown_name
+from drlctl.runtime.errors import InvalidModel, describe_unknown_name
 from drlctl.runtime.inference.boxes import Size, drop_duplicates, find_objects
 
 MIN_CONFIDENCE = MAX_OVERLAP = 0.4
@@ -26,7 +26,7 @@ LAYOUTS_OF_TYPE = {
 def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -> np.ndarray:
     """The objects in a file's outputs.  Raises InvalidModel for an unknown type, and ValueError for other outputs."""
     if model_type not in LAYOUTS_OF_TYPE:
-        raise InvalidModel(unknown_name("model_type", model_type, LAYOUTS_OF_TYPE))
+        raise InvalidModel(describe_unknown_name("model_type", model_type, LAYOUTS_OF_TYPE))
     layout = LAYOUTS_OF_TYPE[model_type][0]
     if model_type == "rfdetr":  # Frigate reads it as a DETR whose first class means no object
         boxes, logits, *_ = outputs

@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.client.client import Client
 from drlctl.fronts.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
-from drlctl.fronts.frigate.protocol import READY, Header, status, to_picture, to_rows
+from drlctl.fronts.frigate.protocol import READY, Header, encode_status, to_picture, to_rows
 from drlctl.fronts.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
@@ -58,31 +58,31 @@ class Detector:
     def handshake(self, file_name: str) -> bytes:
         """Tell whether the model is there.  If not, Frigate sends its file, or reports that it cannot be loaded."""
         try:
-            self._describe(self._model_for(file_name))
+            self._describe(self._choose_model(file_name))
         except PeerLost as exc:
             log_state("Frigate has connected, but the device is not reached", {"reason": str(exc)}, "warning")
-            return self.without_device(file_name)
+            return self.answer_without_device(file_name)
         except InvalidInput as exc:
             if self._received is None:
                 fix = "add Frigate's file with `drlctl models add` and give it to the device, or name one of its models with --model"
                 log_state("Frigate's model is refused", {"reason": str(exc), "fix": f"{fix}; then restart Frigate"}, "error")
-                return status(model_available=True, model_loaded=False)
-            return self.without_device(file_name)
+                return encode_status(model_available=True, model_loaded=False)
+            return self.answer_without_device(file_name)
         return READY
 
-    def without_device(self, file_name: str) -> bytes:
+    def answer_without_device(self, file_name: str) -> bytes:
         """The reply to a handshake if the device may lack the model.  Frigate offers its file only now, so take it if allowed."""
         wants_file = self._received is not None and not self._received.has(file_name)
         if wants_file:
-            return status(model_available=False, model_loaded=False)
+            return encode_status(model_available=False, model_loaded=False)
         return READY
 
     def receive(self, file_name: str, content: Frame) -> bytes:
         """Keep and load Frigate's file."""
         if self._received is None:
             raise InvalidInput("Frigate has sent a model, which needs --accept-models")
-        self._received.add(file_name, bytes(content), self._model_for(file_name))
-        return status(model_saved=True, model_loaded=True)
+        self._received.add(file_name, bytes(content), self._choose_model(file_name))
+        return encode_status(model_saved=True, model_loaded=True)
 
     def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> bytes:
         """The objects in a frame.  `file_name`: the model file that the connection named in its handshake."""
@@ -90,7 +90,7 @@ class Detector:
             raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
         tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
         try:
-            manifest = self._describe(self._model_for(file_name))
+            manifest = self._describe(self._choose_model(file_name))
         except UnknownModel:
             if self._received is None or not self._received.has(file_name):
                 raise
@@ -123,7 +123,7 @@ class Detector:
             return select_objects(found, layout, (height, width))
         return found
 
-    def _model_for(self, file_name: str) -> str:
+    def _choose_model(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"
 
     def _describe(self, name: str) -> Manifest:

@@ -44,7 +44,7 @@ def read_message(parts: list[Frame]) -> tuple[Header, Frame]:
         raise InvalidInput(f"expected a header of Frigate: {exc}") from exc
 
 
-def status(**flags: bool) -> bytes:
+def encode_status(**flags: bool) -> bytes:
     """The reply to a handshake or to a model's file."""
     return msgspec.json.encode(flags)
 

@@ -11,7 +11,7 @@ import numpy as np
 from drlctl.fronts.frigate.decoding import decode_outputs
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.host.limits import usable_cores
+from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.inference.providers import CPU
@@ -35,7 +35,7 @@ class ReceivedModels:
     def add(self, file_name: str, content: bytes, model: str) -> None:
         """Load and save a file.  `model`: the name under which the device should get it.  Raises InvalidModel and OSError."""
         try:
-            session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().threads_on(usable_cores())), (CPU,))
+            session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())), (CPU,))
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
         self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from drlctl.client.client import Client
 from drlctl.fronts.frigate.detector import Detector, FrigateConfig
-from drlctl.fronts.frigate.protocol import NO_OBJECTS, Header, read_message, status
+from drlctl.fronts.frigate.protocol import NO_OBJECTS, Header, encode_status, read_message
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
@@ -61,7 +61,7 @@ class FrigateServer:
         self._is_stopping = False
         with ExitStack() as stack:
             context = stack.enter_context(Context())
-            self._router = stack.enter_context(closing(context.router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
+            self._router = stack.enter_context(closing(context.open_router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
             self._waker = stack.enter_context(closing(Waker()))
             self._threads = ThreadPoolExecutor(MAX_OPEN, "frigate")
             stack.callback(self._threads.shutdown, wait=False, cancel_futures=True)
@@ -98,19 +98,19 @@ class FrigateServer:
                 del self._file_names[next(iter(self._file_names))]
         elif peer not in self._file_names and not self._has_one_model:
             return
-        work, limit_s, otherwise = self._work(self._file_names.get(peer, ""), header, content, now_s)
+        work, limit_s, otherwise = self._plan_work(self._file_names.get(peer, ""), header, content, now_s)
         if len(self._open) >= MAX_OPEN or len(content) + sum(request.num_bytes for request in self._open) > MAX_OPEN_BYTES:
             self._fail(peer, otherwise, f"at most {MAX_OPEN} requests with {MAX_OPEN_BYTES} bytes may be under way")
             return
         self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work), len(content)))
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
-    def _work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
+    def _plan_work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
         """The function that makes the reply, its time limit, and the reply to send if it fails or is late."""
         if header.model_request:
-            return partial(self._detector.handshake, file_name), HANDSHAKE_S, self._detector.without_device(file_name)
+            return partial(self._detector.handshake, file_name), HANDSHAKE_S, self._detector.answer_without_device(file_name)
         if header.model_data:
-            return partial(self._detector.receive, file_name, content), FILE_S, status(model_saved=False, model_loaded=False)
+            return partial(self._detector.receive, file_name, content), FILE_S, encode_status(model_saved=False, model_loaded=False)
         deadline_at_s = now_s + DEADLINE_SHARE * self._timeout_s
         return partial(self._detector.detect, file_name, header, content, deadline_at_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
 

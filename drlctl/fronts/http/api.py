@@ -27,11 +27,11 @@ from starlette.responses import Response
 from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
 from drlctl.client.client import AsyncClient, infer_since
 from drlctl.client.submitter import RequestOptions
-from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, encode_outputs, metadata, read_request
-from drlctl.fronts.summary import findings, how_computed
-from drlctl.monitoring.http_status import api_error
+from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request
+from drlctl.fronts.summary import report_computation, report_findings
+from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, similar_name, unknown_name
+from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, describe_unknown_name, find_similar_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 JSON_LENGTH = "inference-header-content-length"
@@ -83,9 +83,9 @@ class InferenceApi:
         try:
             return await self._respond(request)
         except _Refusal as exc:
-            return api_error(exc.status, str(exc))
+            return make_api_error(exc.status, str(exc))
         except DrlctlError as exc:
-            return api_error(next(status for kind, status in _STATUSES if isinstance(exc, kind)), str(exc))
+            return make_api_error(next(status for kind, status in _STATUSES if isinstance(exc, kind)), str(exc))
 
     async def _respond(self, request: Request) -> Response:
         path = request.scope["path"].removesuffix("/")
@@ -94,17 +94,19 @@ class InferenceApi:
         if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX):
             raise _Refusal(404, "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME with /ready or /infer")
         if request.method not in (allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")):
-            return api_error(405, f"expected {allowed[0]}, got {request.method}", {"Allow": ", ".join(allowed)})
+            return make_api_error(405, f"expected {allowed[0]}, got {request.method}", {"Allow": ", ".join(allowed)})
         if path == "/v2":
-            return _json({"name": "drlctl", "version": installed.version("drlctl"), "extensions": ["binary_tensor_data", "classification"]})
+            return _respond_json(
+                {"name": "drlctl", "version": installed.version("drlctl"), "extensions": ["binary_tensor_data", "classification"]}
+            )
         if path == "/v2/health/live":
-            return _json({"live": True})
+            return _respond_json({"live": True})
         if self._client is None:
             raise _Refusal(503, "the device is starting")
         if match is None:
             return await self._describe_all(self._client, path)
         version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
-        manifest = await self._manifest(self._client, match["name"], version, fresh=match["action"] in (None, "config"))
+        manifest = await self._fetch_manifest(self._client, match["name"], version, fresh=match["action"] in (None, "config"))
         if is_inference:
             body = bytearray()
             try:
@@ -113,20 +115,20 @@ class InferenceApi:
             finally:
                 self._held_bytes -= len(body)
         if match["action"] == "ready":
-            return await _readiness(self._client, manifest.model)
-        return _json(describe_config(manifest) if match["action"] else metadata(manifest))
+            return await _report_readiness(self._client, manifest.model)
+        return _respond_json(describe_config(manifest) if match["action"] else describe_model(manifest))
 
     async def _describe_all(self, client: AsyncClient, path: str) -> Response:
         if path == "/v2/models":
-            return _json({"models": list(self._models)})
-        readiness = await _readiness(client, "")
+            return _respond_json({"models": list(self._models)})
+        readiness = await _report_readiness(client, "")
         if path == _INDEX:
-            return _json([{"name": name, "version": "1", "state": "READY"} for name in self._models])
+            return _respond_json([{"name": name, "version": "1", "state": "READY"} for name in self._models])
         return readiness
 
-    async def _manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
+    async def _fetch_manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
         if name not in self._models:
-            raise _Refusal(404, unknown_name("model", name[:100], list(self._models)))
+            raise _Refusal(404, describe_unknown_name("model", name[:100], list(self._models)))
         try:
             return await client.describe(name, version, fresh=fresh)
         except UnknownModel as exc:
@@ -134,7 +136,7 @@ class InferenceApi:
 
     async def _receive(self, request: Request, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
-        self._check_room(0, _length(request, "content-length") or 0)
+        self._check_room(0, _read_length(request, "content-length") or 0)
         try:
             async with asyncio.timeout(BODY_S):
                 async for part in _read_parts(request):
@@ -177,11 +179,11 @@ async def _decompress(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         raise zlib.error("it is incomplete")
 
 
-async def _readiness(client: AsyncClient, model: str) -> Response:
+async def _report_readiness(client: AsyncClient, model: str) -> Response:
     await client.describe(model)
     if not client.is_connected:
         raise _Refusal(503, "the device is not reached")
-    return _json({"ready": True})
+    return _respond_json({"ready": True})
 
 
 async def _infer(client: AsyncClient, manifest: Manifest, version: str, request: Request, body: bytearray) -> Response:
@@ -189,14 +191,14 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
     options = _read_query(request.scope["query_string"], manifest.model).copy()
     if version:
         options["version"] = version
-    json_bytes = _length(request, JSON_LENGTH)
+    json_bytes = _read_length(request, JSON_LENGTH)
     if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
         if not body:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
         answer = await infer_since(client, body, options, request.state.received_at_s)
-        return _file_response(answer, await _manifest_of(answer, manifest, client))
+        return _respond_to_file(answer, await _find_manifest(answer, manifest, client))
     options["tensors"] = True
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
@@ -206,17 +208,17 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
     is_quick = json_bytes <= QUICK_JSON_BYTES
     asked, data = read_request(*parts) if is_quick else await asyncio.wrap_future(_READER.submit(read_request, *parts))
-    options |= _options(asked.parameters or {}, manifest.model, is_query=False)
+    options |= _read_options(asked.parameters or {}, manifest.model, is_query=False)
     try:
         answer = await infer_since(client, data, options, request.state.received_at_s)
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
         answer = exc.answer
         if not answer.tensors:
             raise
-    return _tensor_response(answer, await _manifest_of(answer, manifest, client), asked)
+    return _respond_with_tensors(answer, await _find_manifest(answer, manifest, client), asked)
 
 
-async def _manifest_of(answer: Answer, expected: Manifest, client: AsyncClient) -> Manifest:
+async def _find_manifest(answer: Answer, expected: Manifest, client: AsyncClient) -> Manifest:
     if answer.version == expected.version:
         return expected
     return await client.describe(answer.model, answer.version)
@@ -224,14 +226,14 @@ async def _manifest_of(answer: Answer, expected: Manifest, client: AsyncClient) 
 
 @lru_cache(maxsize=32)
 def _read_query(query: bytes, model: str) -> RequestOptions:
-    return _options(QueryParams(query), model, is_query=True)
+    return _read_options(QueryParams(query), model, is_query=True)
 
 
-def _options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
+def _read_options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
     """The options in a query or in parameters.  Parameters for other servers are ignored, unless they look like a mistyped option."""
     for name in sorted(given.keys() - {*OPTIONS, *(() if is_query else TRITON_PARAMETERS)}):
-        if is_query or (len(name) < 100 and similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
-            raise InvalidInput(unknown_name("option", name[:100], OPTIONS))
+        if is_query or (len(name) < 100 and find_similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
+            raise InvalidInput(describe_unknown_name("option", name[:100], OPTIONS))
     known = {name: given[name] for name in OPTIONS if name in given}
     try:
         if timeout_us := msgspec.convert(given.get("timeout", 0), float):  # of Triton's clients
@@ -241,31 +243,31 @@ def _options(given: Mapping[str, Any], model: str, *, is_query: bool) -> Request
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
 
 
-def _length(request: Request, header: str) -> int | None:
+def _read_length(request: Request, header: str) -> int | None:
     text = request.headers.get(header)
     if text is not None and not (text.isascii() and text.isdigit() and len(text) < 20):
         raise InvalidInput(f"the header {header} must be a number of bytes, got {text[:100]!r}")
     return int(text) if text is not None else None
 
 
-def _about(answer: Answer) -> dict[str, object]:
+def _name_model(answer: Answer) -> dict[str, object]:
     return {"model_name": answer.model, "model_version": answer.version}
 
 
-def _file_response(answer: Answer, manifest: Manifest) -> Response:
-    return _json({**_about(answer), **findings(answer, manifest), "parameters": how_computed(answer)})
+def _respond_to_file(answer: Answer, manifest: Manifest) -> Response:
+    return _respond_json({**_name_model(answer), **report_findings(answer, manifest), "parameters": report_computation(answer)})
 
 
-def _tensor_response(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
+def _respond_with_tensors(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
     outputs = encode_outputs(answer.tensors, asked, manifest)
     warning = {"warning": answer.outcome.message} if answer.outcome.status != "ok" else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**_about(answer), **same_id, "outputs": outputs.described, "parameters": how_computed(answer) | warning}
+    described = {**_name_model(answer), **same_id, "outputs": outputs.described, "parameters": report_computation(answer) | warning}
     if not outputs.binary:
-        return _json(described)
+        return _respond_json(described)
     text = msgspec.json.encode(described)
     return Response(b"".join([text, *outputs.binary]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
 
 
-def _json(value: object) -> Response:
+def _respond_json(value: object) -> Response:
     return Response(msgspec.json.encode(value) + b"\n", media_type="application/json")

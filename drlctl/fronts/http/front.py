@@ -8,19 +8,19 @@ from pathlib import Path
 
 from drlctl.client.client import AsyncClient, send_through
 from drlctl.fronts.http.api import InferenceApi
-from drlctl.fronts.http.pages import page_routes
+from drlctl.fronts.http.pages import make_page_routes
 from drlctl.monitoring.http_status import Health, PagesConfig
 from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.sockets import from_this_host
 
 
 class HttpFront:
-    """Serves until it is closed.  `controller` as in `page_routes`.  Raises what `PagesConfig.serve` raises."""
+    """Serves until it is closed.  `controller` as in `make_page_routes`.  Raises what `PagesConfig.serve` raises."""
 
     def __init__(self, config: PagesConfig, health: Health, controller: str = "") -> None:
         self._api = InferenceApi()
         self._client: AsyncClient | None = None
-        self._server = config.serve(health, page_routes(controller), self._api)
+        self._server = config.serve(health, make_page_routes(controller), self._api)
         self.address = self._server.address
 
     def open(self, device: str, models: Collection[str], local: LocalLink | None = None, keys: Path | None = None) -> None:

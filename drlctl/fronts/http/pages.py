@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, file_route, packaged
+from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route, read_packaged
 
 LIVE_PAGE = "drlctl.controller.page"
 """The package with the files of the live page."""
@@ -19,20 +19,20 @@ ANSWER_S = 5.0
 """Longest silence of the controller.  It sends an event each second."""
 
 
-def page_routes(controller: str = "") -> Routes:
+def make_page_routes(controller: str = "") -> Routes:
     """The routes.  `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty for none."""
-    page = packaged(LIVE_PAGE if controller else __package__, "index.html")
+    page = read_packaged(LIVE_PAGE if controller else __package__, "index.html")
     return {
-        "/": file_route(page.replace(b"</head>", b'  <script type="module" src="try.js"></script>\n</head>'), "text/html"),
-        "/page.css": file_route(packaged(LIVE_PAGE, "page.css"), "text/css"),
-        "/page.js": file_route(packaged(LIVE_PAGE, "page.js"), "text/javascript"),
-        "/elements.js": file_route(packaged(LIVE_PAGE, "elements.js"), "text/javascript"),
-        "/try.js": file_route(packaged(__package__, "try.js"), "text/javascript"),
-        **{path: partial(_pass_on, controller, path) for path in (OF_CONTROLLER if controller else ())},
+        "/": make_file_route(page.replace(b"</head>", b'  <script type="module" src="try.js"></script>\n</head>'), "text/html"),
+        "/page.css": make_file_route(read_packaged(LIVE_PAGE, "page.css"), "text/css"),
+        "/page.js": make_file_route(read_packaged(LIVE_PAGE, "page.js"), "text/javascript"),
+        "/elements.js": make_file_route(read_packaged(LIVE_PAGE, "elements.js"), "text/javascript"),
+        "/try.js": make_file_route(read_packaged(__package__, "try.js"), "text/javascript"),
+        **{path: partial(_forward, controller, path) for path in (OF_CONTROLLER if controller else ())},
     }
 
 
-async def _pass_on(controller: str, path: str, request: Request) -> Response:
+async def _forward(controller: str, path: str, request: Request) -> Response:
     """The controller's response.  In HTTP/1.0, its body is all that follows the headers."""
     place = urlsplit(controller)
     target = path.encode() + b"?" + request.scope["query_string"]
@@ -47,10 +47,10 @@ async def _pass_on(controller: str, path: str, request: Request) -> Response:
             writer.close()
         return PlainTextResponse("The controller does not answer.\n", 502)
     kinds = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "content-type"]
-    return StreamingResponse(_rest(reader, writer), int(first.split()[1]), PAGE_HEADERS, next(iter(kinds), None))
+    return StreamingResponse(_stream_body(reader, writer), int(first.split()[1]), PAGE_HEADERS, next(iter(kinds), None))
 
 
-async def _rest(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncIterator[bytes]:
+async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncIterator[bytes]:
     try:
         while part := await asyncio.wait_for(reader.read(1 << 16), ANSWER_S):
             yield part

@@ -10,7 +10,7 @@ from pathlib import Path
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
-from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import import_policies
 from drlctl.agents.policy import Policy
@@ -21,59 +21,60 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.running.make_records import RecordSources, latency_forecast
+from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.experiments.studies.policies.comparison import Matchup
-from drlctl.experiments.studies.policies.simulated import SPLIT, simulate, simulator_for
+from drlctl.experiments.studies.policies.simulated import SPLIT, choose_simulator, simulate
 from drlctl.operate.local_site import launch_live_site
-from drlctl.policy.fallback import NODE_ENTRY, cost_model_file
+from drlctl.policy.fallback import NODE_ENTRY, stage_cost_model
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.workflows.comparison.policies import LEARNED, learned_rule, policies_without_rules, tau_rules, with_tau_rules
+from drlctl.workflows.comparison.policies import LEARNED, attach_tau_rules, make_learned_rule, make_tau_rules, strip_tau_rules
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
 
 
 @contextlib.contextmanager
-def live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None) -> Iterator[Matchup]:
+def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None) -> Iterator[Matchup]:
     """An evaluation on live nodes and in the simulator, which is valid inside the `with` block.
 
-    `scenario` comes from `for_evaluation`; `names` are policies (policies.py), to which the bundle is added.  Each heuristic chooses among
-    all valid decisions or those of the catalogue, as it is defined.  The devices' fallback is the queue price on the catalogue.
+    `scenario` comes from `adapt_for_evaluation`; `names` are policies (policies.py), to which the bundle is added.
+    Each heuristic chooses among all valid decisions or those of the catalogue, as it is defined.
+    The devices' fallback is the queue price on the catalogue.
     With a bundle, the nodes are a site that has released it, and the device decides.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
     """
     profile.check_runs_live()
     names = [*names, *([LEARNED] if bundle_path is not None and LEARNED not in names else [])]
-    heuristics = heuristics_in(names, scenario, [LEARNED] if bundle_path is not None else [])
+    heuristics = find_heuristics(names, scenario, [LEARNED] if bundle_path is not None else [])
     bundle = load_bundle(bundle_path) if bundle_path is not None else None
     all_decisions = build_cost_model(profile, scenario)
     if bundle is not None:
         bundle.check_built(load_manifest(ensure_model(scenario.model)))
         bundle.check_decides(all_decisions)
-        other_hardware = bundle.manifest.provenance.hardware.differences(hardware_of(scenario, profile))
-        note(*bundle.other_origin(scenario.name, all_decisions), *other_hardware)
-    learned = learned_rule(bundle, scenario) if bundle is not None else None
-    catalogue = candidates(all_decisions, [bundle] if bundle is not None else [])
+        other_hardware = bundle.manifest.provenance.hardware.list_differences(derive_hardware(scenario, profile))
+        note(*bundle.compare_origin(scenario.name, all_decisions), *other_hardware)
+    learned = make_learned_rule(bundle, scenario) if bundle is not None else None
+    catalogue = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
     fallback = QueuePrice(catalogue)
     if bundle is not None and scenario.job is None:
-        best = _best_in_simulator(scenario, profile, simulated, fallback)
+        best = _find_best_heuristic(scenario, profile, simulated, fallback)
     else:
         best = None
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
-    rules = tau_rules(names, scenario, profile)
+    rules = make_tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
-        cost_model = stack.enter_context(cost_model_file(catalogue))
+        cost_model = stack.enter_context(stage_cost_model(catalogue))
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
-        in_process = with_tau_rules(names, simulated, rules, learned)
+        in_process = attach_tau_rules(names, simulated, rules, learned)
         live: dict[str, Policy | OnDevice] = dict(simulated)
         make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
         if bundle is not None:
@@ -82,30 +83,30 @@ def live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bun
         observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
         yield Matchup(
             scenario=scenario,
-            policies=with_tau_rules(names, live, rules, learned) | observing,  # a device shows no observations to a rule for tau
+            policies=attach_tau_rules(names, live, rules, learned) | observing,  # a device shows no observations to a rule for tau
             make_system=make_system,
             simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
             fallback=fallback,
             best_heuristic=best,
-            sources=record_sources(scenario, profile, all_decisions),
+            sources=make_record_sources(scenario, profile, all_decisions),
         )
 
 
-def _best_in_simulator(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy) -> str | None:
+def _find_best_heuristic(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy) -> str | None:
     """The heuristic that costs least in simulated episodes, so that the choice does not depend on the results of the evaluation.
 
     None unless the compiled simulator can run all of them.
     """
-    if simulator_for(scenario, heuristics.values()) != "compiled":
+    if choose_simulator(scenario, heuristics.values()) != "compiled":
         return None
     results = simulate(scenario, profile, {name: [policy] for name, policy in heuristics.items()}, CHOICE_SEEDS, fallback).results
-    return min(results, key=lambda name: results[name].known("cost").mean(), default=None)
+    return min(results, key=lambda name: results[name].get_known("cost").mean(), default=None)
 
 
-def heuristics_in(names: Sequence[str], scenario: Scenario, others: Sequence[str]) -> set[str]:
+def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[str]) -> set[str]:
     """The heuristics that the names need, the user's own among them.  Raises InvalidInput unless a name is of one, or in `others`."""
-    return policies_without_rules(names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]) - {*others}
+    return strip_tau_rules(names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]) - {*others}
 
 
 def make_policies(
@@ -124,7 +125,7 @@ def make_policies(
     return policies
 
 
-def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
+def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
     """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's catalogue."""
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
@@ -137,12 +138,12 @@ def candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel
     return build_catalogue(all_decisions)
 
 
-def record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:
+def make_record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:
     """The sources of two fields in records: latency predicted by the cost model of all decisions, and replays in the simulator."""
     directory = directory or ensure_model(scenario.model)
     return RecordSources(
         exit_ends=load_manifest(directory).exit_ends,
         num_examples=len(load_sample(directory, SPLIT).labels),
-        forecast=latency_forecast(all_decisions),
+        forecast=make_latency_forecast(all_decisions),
         replayer=EventSystem(scenario, profile, split=SPLIT),
     )

@@ -11,27 +11,27 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
 from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
-from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, heuristics_among
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, select_heuristics
 from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.progress import Progress
 from drlctl.site.devices import SiteDevice
-from drlctl.workflows.comparison.evaluation import with_evaluation
-from drlctl.workflows.comparison.matchup import heuristics_in, record_sources
-from drlctl.workflows.comparison.policies import LEARNED, default_simulated_names, reference_policy
-from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, policies_of
+from drlctl.workflows.comparison.evaluation import override_evaluation
+from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
+from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_simulated_names
+from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, make_part_policies
 from drlctl.workflows.profiles.recorded_world import keep_world
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
 
@@ -76,13 +76,13 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
         subject = _find_chooser(site.policy.chooser, names)
         site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
-    all_names = sorted({*live_names, *(names or default_simulated_names(scenario))} - absent)
-    heuristics_in(all_names, scenario, [LEARNED])
-    reference = reference_policy([*all_names, CLAIRVOYANT], reference, [subject])
+    all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
+    find_heuristics(all_names, scenario, [LEARNED])
+    reference = choose_reference([*all_names, CLAIRVOYANT], reference, [subject])
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
-        site = site._replace(pair=Pair(with_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
+        site = site._replace(pair=Pair(add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
 
 
@@ -114,7 +114,7 @@ def simulate_site(
         nodes=plan.site.notices,
         progress=progress,
     )
-    keep_world(Pair(for_evaluation(scenario), profile), folder.path)
+    keep_world(Pair(adapt_for_evaluation(scenario), profile), folder.path)
     return folder, summary
 
 
@@ -128,19 +128,19 @@ def evaluate_site(
     site = plan.site
     live = _make_live_world(site, num_requests)
     scenario, profile = live
-    reference = reference_policy(plan.names, plan.reference, ())
+    reference = choose_reference(plan.names, plan.reference, ())
     learned = LEARNED if LEARNED in plan.live_names else reference
     folder = create_run(
         root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
     )
     keep_world(live, folder.path)
     _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, progress)
-    best = next((name for name in heuristics_among(simulated.policies, LEARNED) if name != learned), learned)
+    best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))
     decisions = build_cost_model(profile, scenario)
     part = SimulatedPart(scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0))
-    policies = {name: policy for name, (policy,) in policies_of(part, decisions).items() if name in names}
+    policies = {name: policy for name, (policy,) in make_part_policies(part, decisions).items() if name in names}
 
     def connect() -> SiteDevice:
         first, *others = (
@@ -158,7 +158,7 @@ def evaluate_site(
         make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
         fallback=QueuePrice(decisions),
         best_heuristic=best,
-        sources=record_sources(scenario, profile, decisions, site.model_dir),
+        sources=make_record_sources(scenario, profile, decisions, site.model_dir),
     )
     began_at_s = time.time()
     compare(matchup, folder, progress)
@@ -178,5 +178,5 @@ def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
         longest_gap_s = 1 / scenario.workload.rate_per_s
     usual = min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S / longest_gap_s)))
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it takes time from services here
-    scenario = with_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)
-    return Pair(for_evaluation(scenario), site.live_profile)
+    scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)
+    return Pair(adapt_for_evaluation(scenario), site.live_profile)

@@ -24,10 +24,10 @@ from drlctl.agents.policy import Policy
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.console.output import note
-from drlctl.envs.job_config import decided_tau, fixed_tau
+from drlctl.envs.job_config import make_decided_tau, make_fixed_tau
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice, WithTau
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
@@ -39,21 +39,21 @@ BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neu
 """The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
 
 
-def default_names(scenario: Scenario) -> tuple[str, ...]:
+def get_default_names(scenario: Scenario) -> tuple[str, ...]:
     """The policies that are compared by default: BY_DEFAULT, or BESIDE_A_JOB."""
     if scenario.job is None:
         return BY_DEFAULT
     return BESIDE_A_JOB
 
 
-def default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
+def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
     """The policies that are simulated by default: all that are fast, or beside a training job those of a live comparison."""
     if scenario.job is not None:
         return BESIDE_A_JOB
     return tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
 
 
-def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
+def choose_reference(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
     """The policy with which the others are compared: `chosen`, else the first of `preferred` that takes part, else the first of all.
 
     Raises InvalidInput if `chosen` does not take part.
@@ -61,13 +61,13 @@ def reference_policy(taking_part: Sequence[str], chosen: str | None, preferred: 
     if chosen is None:
         return next((name for name in preferred if name in taking_part), taking_part[0])
     if chosen not in taking_part:
-        raise InvalidInput(unknown_name("reference", chosen, taking_part))
+        raise InvalidInput(describe_unknown_name("reference", chosen, taking_part))
     return chosen
 
 
-def tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -> dict[str, TauControl]:
+def make_tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -> dict[str, TauControl]:
     """Name -> rule for tau: the fixed ones, and those in the policies' `names` that need tuning, whose constants it prints."""
-    rules = _fixed_taus(scenario)
+    rules = _make_fixed_taus(scenario)
     wanted = {name.partition(", ")[2] for name in names}
     if wanted & TUNED_TAUS.keys():
         tuner = TauTuner(scenario, profile)
@@ -77,13 +77,13 @@ def tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -> dic
     return rules
 
 
-def _fixed_taus(scenario: Scenario) -> dict[str, TauControl]:
-    return {f"tau {tau}": TauControl(fixed_tau(scenario.fit, tau)) for tau in (scenario.job.taus if scenario.job is not None else ())}
+def _make_fixed_taus(scenario: Scenario) -> dict[str, TauControl]:
+    return {f"tau {tau}": TauControl(make_fixed_tau(scenario.fit, tau)) for tau in (scenario.job.taus if scenario.job is not None else ())}
 
 
-def policies_without_rules(names: Sequence[str], scenario: Scenario, known: Sequence[str]) -> set[str]:
+def strip_tau_rules(names: Sequence[str], scenario: Scenario, known: Sequence[str]) -> set[str]:
     """The policies in `names`, without their rules for tau.  Raises InvalidInput for an unknown policy or rule."""
-    rules = [*_fixed_taus(scenario), *TUNED_TAUS] if scenario.job is not None else []
+    rules = [*_make_fixed_taus(scenario), *TUNED_TAUS] if scenario.job is not None else []
     for name in names:
         policy, _, rule = name.partition(", ")
         if policy not in known or (rule and rule not in rules):
@@ -91,18 +91,18 @@ def policies_without_rules(names: Sequence[str], scenario: Scenario, known: Sequ
                 rule_text = f"; each also followed by ', ' and one of: {', '.join(rules)}"
             else:
                 rule_text = ""
-            raise InvalidInput(unknown_name("policy", name, known) + rule_text)
+            raise InvalidInput(describe_unknown_name("policy", name, known) + rule_text)
     return {name.partition(", ")[0] for name in names}
 
 
-def bundled_model(path: Path | None) -> str:
+def read_bundled_model(path: Path | None) -> str:
     """The model that the bundle decides for; empty without a bundle.  Raises InvalidBundle."""
     if path is None:
         return ""
     return load_bundle(path).manifest.cost_model.model
 
 
-def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
+def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
     """The rule for tau beside this bundle, which decides tau and begins with that of its training; None if it decides no tau.
 
     Raises InvalidBundle if its model or its taus are not those of the scenario.
@@ -112,15 +112,15 @@ def learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
     if trained_job is None or scenario.job is None:
         return None
     bundle.check_taus(scenario.job)
-    return decided_tau(scenario.fit, trained_job.tau)
+    return make_decided_tau(scenario.fit, trained_job.tau)
 
 
-def with_tau_rules(
+def attach_tau_rules(
     names: Sequence[str], deciders: Mapping[str, Policy | OnDevice], rules: Mapping[str, TauControl], learned: TauSpec | None = None
 ) -> dict[str, EvaluatedPolicy]:
-    """The policies of these names, after `policies_without_rules` has checked them.
+    """The policies of these names, after `strip_tau_rules` has checked them.
 
-    `rules`: the result of `tau_rules`.  `learned`: the result of `learned_rule`.
+    `rules`: the result of `tau_rules`.  `learned`: the result of `make_learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
     policies = dict[str, EvaluatedPolicy]()

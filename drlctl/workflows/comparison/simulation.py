@@ -21,7 +21,7 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.columns import Results, join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
 from drlctl.experiments.studies.policies.goals import check_goals
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
@@ -31,16 +31,16 @@ from drlctl.policy.generalist import keep_learned
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress, silent
-from drlctl.workflows.comparison.matchup import candidates, heuristics_in, make_policies
+from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.workflows.comparison.matchup import choose_candidates, find_heuristics, make_policies
 from drlctl.workflows.comparison.policies import (
     BESIDE_A_JOB,
     LEARNED,
-    default_simulated_names,
-    learned_rule,
-    reference_policy,
-    tau_rules,
-    with_tau_rules,
+    attach_tau_rules,
+    choose_reference,
+    get_default_simulated_names,
+    make_learned_rule,
+    make_tau_rules,
 )
 from drlctl.workflows.profiles.files import find_pair
 from drlctl.workflows.spread import Part, spread
@@ -55,7 +55,7 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     """Policies and the episodes that they run."""
 
     scenario: Scenario
-    """The scenario as `for_evaluation` returns it."""
+    """The scenario as `adapt_for_evaluation` returns it."""
     profile: Profile
     bundles: dict[str, Bundle] = {}
     """Path -> bundle."""
@@ -67,7 +67,7 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to use the event-driven simulator even if the compiled one could run the episodes."""
 
 
-def simulated_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
+def require_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
     """Find a scenario's profile with `find_pair`, without measuring one.  Raises InvalidInput if there is no profile."""
     found = find_pair(scenario, model, path)
     if found is None:
@@ -91,15 +91,15 @@ def evaluate_simulated(
     nodes: Sequence[str] = (),
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `default_simulated_names`), `own` ones and the bundles, in a new run folder.
+    """Compare the policies `names` (default: `get_default_simulated_names`), `own` ones and the bundles, in a new run folder.
 
     Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
     default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.  `nodes`: as in RunInfo.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidConfig for CLAIRVOYANT in a
     scenario that has no bound, and what `create_run` raises.
     """
-    evaluated = for_evaluation(scenario)
-    names = (*(names or default_simulated_names(evaluated)), *own)
+    evaluated = adapt_for_evaluation(scenario)
+    names = (*(names or get_default_simulated_names(evaluated)), *own)
     whole = SimulatedPart(
         scenario=evaluated,
         profile=profile,
@@ -109,19 +109,19 @@ def evaluate_simulated(
         seeds=range(FIRST_SEED, FIRST_SEED + num_episodes),
     )
     check_bundles(whole)
-    _heuristics(whole)  # refuses unknown names before there is a folder
-    against = reference_policy(
-        [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_of_bundles(whole)], reference, REFERENCES
+    _find_heuristics(whole)  # refuses unknown names before there is a folder
+    against = choose_reference(
+        [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_name_bundles(whole)], reference, REFERENCES
     )
     learned = LEARNED if bundles else None
     folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name, nodes=nodes)
     save_profile(profile, folder.profile)
-    simulator, results = simulate_parts(_divided(whole) if ray else [whole], ray=ray, progress=progress)
+    simulator, results = simulate_parts(_split_episodes(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
     if scenario.goals.has_prices:
         catalogue = build_catalogue_costs(scenario, profile)  # as after a release with these goals
         bundle = next(iter(whole.bundles.values()), make_generalist(catalogue).bundle)
-        policy = BundlePolicy(bundle.fitted(keep_learned(bundle.manifest.cost_model, catalogue)))
+        policy = BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
         summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, policy, progress)))
     write_json(folder.summary, summary)
     return folder, summary
@@ -147,11 +147,11 @@ def simulate_parts(
     return Simulated(done[0][1].simulator, {name: join_episodes(each) for name, each in pieces.items()})
 
 
-def simulate_part(part: SimulatedPart, progress: Progress = silent) -> Simulated:
+def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> Simulated:
     """Make the policies of a part, and simulate them."""
     progress("preparing the policies", 0.0)
     decisions = build_cost_model(part.profile, part.scenario)
-    policies = policies_of(part, decisions)
+    policies = make_part_policies(part, decisions)
     fallback = QueuePrice(decisions)
     return simulate(part.scenario, part.profile, policies, part.seeds, fallback, event_driven=part.event_driven, progress=progress)
 
@@ -160,7 +160,7 @@ def _simulate_spread(part: Part, progress: Progress) -> Simulated:
     return simulate_part(part.argument, progress)
 
 
-def _divided(whole: SimulatedPart) -> list[SimulatedPart]:
+def _split_episodes(whole: SimulatedPart) -> list[SimulatedPart]:
     starts = range(0, len(whole.seeds), EPISODES_PER_PART)
     return [msgspec.structs.replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
 
@@ -171,41 +171,42 @@ def check_bundles(whole: SimulatedPart) -> None:
     for path, bundle in whole.bundles.items():
         bundle.check_version(whole.profile.model_version)
         bundle.check_decides(decisions)
-        for line in bundle.other_origin(whole.scenario.name, decisions):
+        for line in bundle.compare_origin(whole.scenario.name, decisions):
             note(f"{path}: {line}")
 
 
-def _heuristics(part: SimulatedPart) -> set[str]:
+def _find_heuristics(part: SimulatedPart) -> set[str]:
     """The heuristics that the names need.  Raises InvalidInput for an unknown name."""
-    return heuristics_in(part.names, part.scenario, [CLAIRVOYANT, *part.own, *([LEARNED] if part.bundles else [])])
+    return find_heuristics(part.names, part.scenario, [CLAIRVOYANT, *part.own, *([LEARNED] if part.bundles else [])])
 
 
-def _of_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
+def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
     """Name in the results -> the name with `learned`, and the bundle of each training seed."""
     names = [name for name in part.names if name.partition(", ")[0] == LEARNED] or [LEARNED]
-    groups = _same_but_seed(part.bundles)
+    groups = _group_bundles(part.bundles)
     return {name.replace(LEARNED, label, 1): (name, trainings) for label, trainings in groups.items() for name in names}
 
 
-def policies_of(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
+def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
-    catalogue = candidates(decisions, list(part.bundles.values()))
-    made = make_policies(_heuristics(part), scenario, part.profile, decisions, catalogue)
+    catalogue = choose_candidates(decisions, list(part.bundles.values()))
+    made = make_policies(_find_heuristics(part), scenario, part.profile, decisions, catalogue)
     made |= {name: CheckedPolicy(name, factory, decisions, catalogue) for name, factory in part.own.items()}
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
     names = [name for name in part.names if name.partition(", ")[0] in made]
-    rules = tau_rules(part.names, scenario, part.profile)
-    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in with_tau_rules(names, made, rules).items()}
-    for label, (name, trainings) in _of_bundles(part).items():
+    rules = make_tau_rules(part.names, scenario, part.profile)
+    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in attach_tau_rules(names, made, rules).items()}
+    for label, (name, trainings) in _name_bundles(part).items():
         policies[label] = [
-            with_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, rules, learned_rule(bundle, scenario))[name] for bundle in trainings
+            attach_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, rules, make_learned_rule(bundle, scenario))[name]
+            for bundle in trainings
         ]
     return policies
 
 
-def _same_but_seed(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
+def _group_bundles(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
     """Group the bundles that differ only in their training seed.  A single group is named `learned`, several by their first paths."""
     groups: dict[bytes, list[str]] = {}
     for path, bundle in bundles.items():

@@ -15,12 +15,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.console.output import note
-from drlctl.envs.live.training_job import LiveJob, live_job
+from drlctl.envs.live.training_job import LiveJob, make_live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.operate.publishing import publish
-from drlctl.operate.releasing import LOOK_S, end_of
+from drlctl.operate.releasing import LOOK_S, find_rollout_end
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
 from drlctl.runtime.messages import TauSpec
@@ -29,7 +29,7 @@ from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.site.releases import Order, ReleaseFolder
 from drlctl.workflows.jobs.site_job import SiteJob
-from drlctl.workflows.jobs.workload import labelled_workload
+from drlctl.workflows.jobs.workload import send_labelled_workload
 
 MODEL_NAME = "model"
 """Name of the run's subfolder with the last version that was released."""
@@ -46,14 +46,14 @@ def attend_job(
     `tau`: the rule for `LiveJob.begin`.  `sends_workload`: send labelled requests if the job trains their model.  Raises SystemFailure.
     """
     with contextlib.ExitStack() as stack:
-        if (job := live_job(scenario, nodes)) is not None:
+        if (job := make_live_job(scenario, nodes)) is not None:
             note("the nodes load torch and the data of the job")
             stack.enter_context(job).begin(0, tau)
             stack.callback(lambda: note(describe_job(job.report)))
             run = create_run(root, scenario, seeds=[job.config.seed])
-            stack.enter_context(VersionReleaser(job, site, run) if scenario.trains_its_model else _keeping_last_weights(job, run))
+            stack.enter_context(VersionReleaser(job, site, run) if scenario.trains_its_model else _keep_last_weights(job, run))
         if sends_workload and scenario.trains_its_model:
-            stack.enter_context(labelled_workload(scenario, nodes.device_address))
+            stack.enter_context(send_labelled_workload(scenario, nodes.device_address))
         yield
 
 
@@ -68,12 +68,12 @@ def describe_job(report: JobReport) -> str:
 
 
 @contextlib.contextmanager
-def _keeping_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
+def _keep_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
     yield
     from drlctl.runtime.training.model import save_result  # imports torch
 
     try:
-        save_result(job.config, *job.weights(), path=run.weights)
+        save_result(job.config, *job.fetch_weights(), path=run.weights)
     except DrlctlError as exc:
         note(f"the job's weights are not kept: {exc}")
     else:
@@ -127,7 +127,7 @@ class VersionReleaser:
         from drlctl.runtime.training.model import save_result  # imports torch
 
         config = self._job.config
-        weights, frozen = self._job.weights()
+        weights, frozen = self._job.fetch_weights()
         with tempfile.TemporaryDirectory(prefix=".version-", dir=self._run.path) as name:
             file = Path(name) / self._run.weights.name
             save_result(config, weights, frozen, file)
@@ -137,7 +137,7 @@ class VersionReleaser:
             if not comparison.is_better:
                 return
             built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
-            write_manifest(with_times_of(self._first, load_manifest(built)), built)
+            write_manifest(copy_reference_times(self._first, load_manifest(built)), built)
             _, order = publish(self._site, [built], [], "direct")
             self._await(order)
             shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
@@ -149,14 +149,14 @@ class VersionReleaser:
     def _await(self, order: Order) -> None:
         """Wait until the release is in use.  Raises InvalidRelease if it is withdrawn, and PeerLost if the system stops first."""
         releases = ReleaseFolder(self._site)
-        while (end := end_of(order, releases.state(), is_patient=False)) is None:
+        while (end := find_rollout_end(order, releases.state(), is_patient=False)) is None:
             if self._stopping.wait(LOOK_S):
                 raise PeerLost("the system is stopping")
         if end.result == "withdrawn":
             raise InvalidRelease(end.reason)
 
 
-def with_times_of(first: Manifest, later: Manifest) -> Manifest:
+def copy_reference_times(first: Manifest, later: Manifest) -> Manifest:
     """A later version with the reference times of the first, if both have the same stages.
 
     Emulated tiers multiply these times.  Measured again on a host that is busy with the nodes, they would slow those tiers down.

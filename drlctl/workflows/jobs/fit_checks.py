@@ -24,7 +24,7 @@ CLASS_BYTES = 10
 def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """Complete a job with all that follows from its model, and return it with its initial weights.
 
-    An invalid job fails at once, not half a minute later on the nodes.  Raises like `job_of_model`; MissingExtra; InvalidConfig
+    An invalid job fails at once, not half a minute later on the nodes.  Raises like `build_model_job`; MissingExtra; InvalidConfig
     for an unknown aggregator or compressor, a cut that the network lacks, and a job that is too large for a message.
     """
     find_aggregator(job.aggregator)
@@ -32,10 +32,10 @@ def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     require("train")
     import_for_good("torch")
     from drlctl.runtime.training.common.network import make_job_network  # these import torch
-    from drlctl.runtime.training.model import job_of_model
+    from drlctl.runtime.training.model import build_model_job
     from drlctl.runtime.training.split.model import split_model
 
-    job, start = job_of_model(job)
+    job, start = build_model_job(job)
     size = max(len(msgspec.msgpack.encode(job)), CLASS_BYTES * len(job.data.classes))
     if size > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
         raise InvalidConfig(

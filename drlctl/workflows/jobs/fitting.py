@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, held, open_run
+from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lock_run, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
@@ -21,7 +21,7 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.access import access_for
+from drlctl.runtime.training.access import make_access
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines
 from drlctl.workflows.jobs.own_data import OnClients, resolve_for_machines, run_on_machines
@@ -69,7 +69,7 @@ def fit_on_machines(
     on_clients: OnClients,
     on_unfinished: OnUnfinished,
 ) -> FitRun:
-    """Run the scenario's job on the own data of running nodes.  Raises like `on_machines`, `resolve_job` and `run_on_machines`."""
+    """Run the scenario's job on the own data of running nodes.  Raises like `place_job`, `resolve_job` and `run_on_machines`."""
     job, start = resolve_for_machines(scenario.fit, machines)
     folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
     write_json(folder.path / MACHINES_NAME, machines)
@@ -85,7 +85,7 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clien
     folder = open_run(path)
     scenario = folder.load_scenario()
     jobs = read_jobs(folder)
-    ledger = FitLedger(folder, jobs, scenario.topology.emulation_notice())
+    ledger = FitLedger(folder, jobs, scenario.topology.describe_emulation())
     if not ledger.remaining:
         note(f"run {path} is finished")
         return ledger.run
@@ -96,7 +96,7 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clien
     return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
 
 
-def how_to_go_on(run: FitRun) -> str:
+def explain_resuming(run: FitRun) -> str:
     """A line of text about what an interrupted run has kept, and the command that continues it."""
     if not run.unplayed:
         return f"every job is finished: `drlctl fit --resume {run.folder}` prints the table again"
@@ -129,9 +129,9 @@ def _run_on_machines(
     job: FitJob, start: Sequence[np.ndarray], folder: RunFolder, progress: Progress, on_clients: OnClients, on_unfinished: OnUnfinished
 ) -> FitRun:
     machines = read_json(folder.path / MACHINES_NAME, Machines, "the nodes of a run of `drlctl fit`")
-    with held(folder):
+    with lock_run(folder):
         ledger = FitLedger(folder, [job], ())
-        with _telling_if_unfinished(ledger, on_unfinished):
+        with _tell_if_unfinished(ledger, on_unfinished):
             ledger.add(
                 job, run_on_machines(job, start, machines, folder.weights, progress, on_clients, lambda so_far: so_far.save(machines.site))
             )
@@ -139,7 +139,7 @@ def _run_on_machines(
 
 
 @contextmanager
-def _telling_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> Iterator[None]:
+def _tell_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> Iterator[None]:
     try:
         yield
     except (InvalidInput, InvalidConfig):
@@ -149,7 +149,7 @@ def _telling_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> It
         raise
 
 
-def _kept_in(folder: RunFolder, job: FitJob) -> FitJob:
+def _assign_folder(folder: RunFolder, job: FitJob) -> FitJob:
     """The job with its state in the run's folder.  Raises InvalidConfig for a job with another folder."""
     if job.folder and (folder.nodes / job.folder).resolve() != (folder.nodes / job.name).resolve():
         raise InvalidConfig(f"job {job.name!r} keeps its state in {folder.nodes / job.name}: remove its `folder`, which is {job.folder!r}")
@@ -163,13 +163,13 @@ def _run_jobs(
     progress: Progress,
     on_unfinished: OnUnfinished,
 ) -> FitRun:
-    kept = [_kept_in(folder, job) for job in jobs]
-    access = access_for(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
+    kept = [_assign_folder(folder, job) for job in jobs]
+    access = make_access(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
     num_devices = jobs[0].data.num_clients
-    with held(folder):
+    with lock_run(folder):
         write_json(folder.path / JOBS_NAME, kept)
-        ledger = FitLedger(folder, kept, scenario.topology.emulation_notice())
-        with _telling_if_unfinished(ledger, on_unfinished):
+        ledger = FitLedger(folder, kept, scenario.topology.describe_emulation())
+        with _tell_if_unfinished(ledger, on_unfinished):
             progress("starting nodes", 0.0)
             model_dirs = ensure_models(scenario.models)
             with launch_nodes(scenario.topology, *model_dirs, num_devices=num_devices, preload=False, training=access) as nodes:

@@ -12,20 +12,20 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.console.output import note
-from drlctl.envs.job_config import TAUS, JobConfig, check_beside, fixed_tau
+from drlctl.envs.job_config import TAUS, JobConfig, check_beside, make_fixed_tau
 from drlctl.envs.pairing import Pair
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import DrlctlError, InvalidInput
 from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob, NetworkSpec, TauSpec
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.profile.job_profile import JobProfile, job_digest
-from drlctl.runtime.training.profile.job_profiler import profile_job, step_s_of
+from drlctl.runtime.training.profile.job_profile import JobProfile, hash_job
+from drlctl.runtime.training.profile.job_profiler import measure_step_s, profile_job
 from drlctl.runtime.training.profile.recording import Recording
-from drlctl.workflows.jobs.machines import of_site
+from drlctl.workflows.jobs.machines import select_machines
 from drlctl.workflows.jobs.own_data import resolve_for_machines, run_on_machines
 from drlctl.workflows.jobs.site_job import SiteJob, locate_job, read_site_job
-from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, job_lines, make_wan_model
+from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, describe_job_profile, make_wan_model
 
 MAX_RECORDED_ROUNDS = 30
 LONGEST_RUN_S = 120.0
@@ -50,7 +50,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     if last is None:
         return None
     if may_measure and last.job.data.is_own:
-        config = leave_out_slow_taus(config, step_s_of(last.rounds))
+        config = leave_out_slow_taus(config, measure_step_s(last.rounds))
     max_tau = max(*config.taus, config.held_out_tau)
     fit = replace(last.job, local=replace(last.job.local, epochs=0), tau=TauSpec(tau=config.taus[0], max_tau=max_tau))
     try:
@@ -63,7 +63,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
         measured = read_json(path, JobProfile, "the measurements of a job")
     else:
         measured = None
-    wan_s = make_wan_model(scenario.of_fit(fit), profile.wan)
+    wan_s = make_wan_model(scenario.replace_fit(fit), profile.wan)
     if may_measure and fit.data.is_own and not _covers(measured, fit, config):
         try:
             *fitted, held_out = _record_taus(site, replace(last, job=fit), config, progress)
@@ -75,12 +75,12 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
         recorded = [_make_recording(last)]
         measured = replace(profile_job(fit, recorded, recorded, wan_s), errors=())
         note(f"the effect of other taus than {sorted({record.tau for record in last.rounds})} on the loss is ASSUMED")
-    note(*job_lines(measured))
+    note(*describe_job_profile(measured))
 
     num_requests = scenario.workload.num_requests
     if fit.data.is_own:
         round_s = median(record.compute_s + record.transfer_s for record in last.rounds) + measured.aggregation_s
-        per_round = round_s * mean_rate_per_s(scenario.workload)
+        per_round = round_s * compute_mean_rate_per_s(scenario.workload)
         num_requests = int(np.clip(min(fit.rounds, MAX_EPISODE_ROUNDS) * per_round, *EPISODE_REQUESTS))
         if 2 * per_round > EPISODE_REQUESTS[1]:
             raise InvalidInput(f"a round lasts {per_round:.0f} requests, too many to simulate; run a job with a smaller --tau")
@@ -91,14 +91,14 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     fit = replace(fit, network=NetworkSpec(), facts=None)
     beside = replace(
         scenario,
-        topology=scenario.topology.usual_nodes(),
+        topology=scenario.topology.keep_usual_nodes(),
         workload=replace(scenario.workload, num_requests=num_requests),
         evaluation=replace(scenario.evaluation, num_requests=num_requests),
         objective=objective,
         fit=fit,
         job=config,
     )
-    return Pair(beside, replace(profile, job=replace(measured, digest=job_digest(fit))))
+    return Pair(beside, replace(profile, job=replace(measured, digest=hash_job(fit))))
 
 
 def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
@@ -112,7 +112,7 @@ def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
 
 def _covers(measured: JobProfile | None, fit: FitJob, config: JobConfig) -> bool:
     """Whether the measurements are of this job, and reach its largest tau."""
-    if measured is None or measured.digest != job_digest(fit):
+    if measured is None or measured.digest != hash_job(fit):
         return False
     return any((run.tau or 0) >= config.taus[-1] for run in measured.errors)
 
@@ -120,14 +120,14 @@ def _covers(measured: JobProfile | None, fit: FitJob, config: JobConfig) -> bool
 def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progress) -> list[Recording]:
     """Short runs of the job on its devices, from the model's present weights.  The last has `held_out_tau`."""
     fit = last.job
-    machines = of_site(site, last.rounds[-1].clients, needs_cloud=False)
-    step_s = step_s_of(last.rounds)
+    machines = select_machines(site, last.rounds[-1].clients, needs_cloud=False)
+    step_s = measure_step_s(last.rounds)
     transfer_s = median(record.transfer_s for record in last.rounds)
     places = np.unique(np.linspace(0, len(config.taus) - 1, config.num_recordings).round().astype(int))
-    rules = [fixed_tau(fit, config.taus[place]) for place in places]
+    rules = [make_fixed_tau(fit, config.taus[place]) for place in places]
     if can_adapt_tau(fit):
         rules.append(replace(fit.tau, rule="adaptive"))
-    rules.append(fixed_tau(fit, config.held_out_tau))
+    rules.append(make_fixed_tau(fit, config.held_out_tau))
     round_s = np.array([rule.tau * step_s + transfer_s for rule in rules])
     num_rounds = np.ceil(config.record_s / round_s).clip(MIN_ROUNDS, MAX_RECORDED_ROUNDS).astype(int)
     note(f"the devices now train {len(rules)} short jobs, for about {num_rounds @ round_s / 60:.1f} minutes")

@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, unknown_name
-from drlctl.runtime.files import machine_dir, write_atomically, write_json
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
+from drlctl.runtime.files import get_machine_dir, write_atomically, write_json
 from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
-from drlctl.runtime.transport.sockets import from_this_host, host_of, tcp_address
+from drlctl.runtime.transport.sockets import format_tcp_address, from_this_host, parse_host
 from drlctl.site.description import COPY_NAME, check_no_files
 from drlctl.site.machine import ask_membership, read_machine
 from drlctl.site.members import MEMBERS_NAME, Members, has_members, read_members
@@ -45,7 +45,7 @@ def locate_site(site: Path) -> Path:
     """
     if has_members(site):
         return site
-    folder = machine_dir()
+    folder = get_machine_dir()
     joined = read_machine(folder)
     if joined is None or joined.membership.tier != "trainer":
         raise InvalidConfig(
@@ -55,32 +55,32 @@ def locate_site(site: Path) -> Path:
     told = ask_membership(folder, joined)
     check_no_files("", told.description)
     write_atomically(folder / COPY_NAME, told.description.encode())
-    listen = tcp_address(joined.controller_host, joined.controller_port)
+    listen = format_tcp_address(joined.controller_host, joined.controller_port)
     write_json(folder / MEMBERS_NAME, Members(listen=listen, http="", machines=list(told.machines)))
     return folder
 
 
-def of_site(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
+def select_machines(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
     """The site's servers, and the devices of these names, or else all. Its cloud takes part only if several edges or the job need it.
 
     Raises InvalidInput for an unknown device.
     """
     members = read_members(site)
-    here = host_of(from_this_host(members.listen))
+    here = parse_host(from_this_host(members.listen))
 
-    def servers(tier: Tier) -> dict[str, str]:
+    def list_servers(tier: Tier) -> dict[str, str]:
         started = ((one, one.place) for one in members.machines if one.tier == tier and one.place is not None)
-        return {one.name: tcp_address((place.hosts or (here,))[0], place.port, one.key) for one, place in started}
+        return {one.name: format_tcp_address((place.hosts or (here,))[0], place.port, one.key) for one, place in started}
 
     devices = [one.name for one in members.machines if one.tier == "device"]
     if unknown := [name for name in clients if name not in devices]:
-        raise InvalidInput(unknown_name("device", unknown[0], devices))
-    edges = servers("edge")
-    clouds = dict(list(servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges prefer the first
+        raise InvalidInput(describe_unknown_name("device", unknown[0], devices))
+    edges = list_servers("edge")
+    clouds = dict(list(list_servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges prefer the first
     return Machines(devices=dict.fromkeys(clients or devices, ""), edges=edges, clouds=clouds, keys=str(site.absolute() / "keys"))
 
 
-def on_machines(job: FitJob, machines: Machines) -> FitJob:
+def place_job(job: FitJob, machines: Machines) -> FitJob:
     """The job with these clients and this server. Raises InvalidInput if a tier is missing, InvalidConfig if the job needs other nodes."""
     if not machines.devices or not machines.edges:
         raise InvalidInput(f"a job needs devices with data and the edge above them, got {len(machines.devices)} and {len(machines.edges)}")
@@ -96,7 +96,7 @@ def on_machines(job: FitJob, machines: Machines) -> FitJob:
         raise InvalidConfig(str(exc)) from exc
 
 
-def roles_of(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
+def assign_site_roles(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
     """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices relays."""
     cloud = next(iter(machines.clouds), NO_CLOUD)
     below = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}

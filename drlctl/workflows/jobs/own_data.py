@@ -15,11 +15,11 @@ from drlctl.experiments.output.report import Grid
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import FitJob, FitReady, FitReport, RoundRecord
 from drlctl.runtime.progress import Progress
-from drlctl.runtime.training.aggregation.update import credible_examples
-from drlctl.runtime.training.federated.sampling import num_drawn
+from drlctl.runtime.training.aggregation.update import cap_claimed_examples
+from drlctl.runtime.training.federated.sampling import count_drawn
 from drlctl.runtime.training.session import EnrolledClient, FitSession
 from drlctl.workflows.jobs.fit_checks import resolve_job
-from drlctl.workflows.jobs.machines import Machines, on_machines, roles_of
+from drlctl.workflows.jobs.machines import Machines, assign_site_roles, place_job
 from drlctl.workflows.jobs.run_jobs import follow
 from drlctl.workflows.jobs.site_job import SiteJob
 
@@ -30,7 +30,7 @@ OnClients = Callable[[Grid], None]
 def resolve_for_machines(job: FitJob, machines: Machines) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """Resolve a job for these machines. It gets a new name, because nodes keep the state of jobs by their names."""
     name = f"{job.model}-{secrets.token_hex(4)}"
-    return resolve_job(replace(on_machines(job, machines), name=name, folder=name))
+    return resolve_job(replace(place_job(job, machines), name=name, folder=name))
 
 
 def run_on_machines(
@@ -50,7 +50,7 @@ def run_on_machines(
     """
 
     def connect(edge_of: Mapping[str, str]) -> FitSession:
-        return FitSession(job, roles_of(job, machines, edge_of), start=start, keys=machines.keys)
+        return FitSession(job, assign_site_roles(job, machines, edge_of), start=start, keys=machines.keys)
 
     def keep_round(record: RoundRecord, report: FitReport) -> None:
         epoch_steps = max(1, *(one.ready.num_examples // job.local.batch_size for one in clients if one.ready is not None))
@@ -65,10 +65,10 @@ def run_on_machines(
             progress("clients load torch and their data", 0.0)
             clients = everybody.enrol()
             if on_clients is not None:
-                on_clients(clients_grid(job, clients))
+                on_clients(tabulate_clients(job, clients))
             check_clients(job, clients)
             if on_clients is not None:
-                note(*doubts(job, clients), who_may_join(job, machines))
+                note(*list_doubts(job, clients), explain_joining(job, machines))
             with connect({client.name: client.edge for client in clients}) as session:
                 records = follow(session, progress, result, keep_round)
             is_done = True
@@ -77,16 +77,16 @@ def run_on_machines(
     return records
 
 
-def clients_grid(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
+def tabulate_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
     """A table of each client's data and hardware, or of why it takes no part."""
 
-    def row(client: EnrolledClient) -> tuple[str, ...]:
+    def format_row(client: EnrolledClient) -> tuple[str, ...]:
         if (ready := client.ready) is None:
             return client.name, "", "", "", "", "refuses" if client.error else "absent, and may join later"
         classes = f"{_has_class(job, ready).sum()} of {len(job.data.classes)}"
         return client.name, str(ready.num_examples), str(ready.num_held_back), classes, ready.hardware, "ready"
 
-    return Grid(header=("client", "to train on", "held back", "classes", "trains on", "state"), rows=tuple(map(row, clients)))
+    return Grid(header=("client", "to train on", "held back", "classes", "trains on", "state"), rows=tuple(map(format_row, clients)))
 
 
 def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
@@ -99,12 +99,12 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
         reasons = "\n".join(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
         raise InvalidInput(f"{reasons}\nMend that, or train without these clients: name the others with --client")
     absent = [client.name for client in clients if client.ready is None]
-    quorum = math.ceil(job.quorum_fraction * num_drawn(job.sample_fraction, len(clients)))
+    quorum = math.ceil(job.quorum_fraction * count_drawn(job.sample_fraction, len(clients)))
     if len(clients) - len(absent) < quorum:
         raise PeerLost(f"a round needs {quorum} of {len(clients)} clients, but {', '.join(absent)} did not answer; are they running?")
 
 
-def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
+def list_doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
     """Warnings about data that the job accepts, but that its user may not expect."""
     ready = {client.name: client.ready for client in clients if client.ready is not None}
     is_held = np.any([_has_class(job, one) for one in ready.values()], axis=0)
@@ -119,14 +119,14 @@ def doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
     lines += [
         f"{name} counts in the average as if it had {count} examples, {job.max_claim} times the median of the others; if you trust the"
         " clients' numbers, give --set fit.max_claim=0"
-        for name, count in credible_examples(claims, job.max_claim).items()
+        for name, count in cap_claimed_examples(claims, job.max_claim).items()
         if count < claims[name]
     ]
     lines += [f"{name} holds no example back, so its accuracy stays unknown" for name, one in ready.items() if not one.num_held_back]
     return lines
 
 
-def who_may_join(job: FitJob, machines: Machines) -> str:
+def explain_joining(job: FitJob, machines: Machines) -> str:
     """A line that says which devices may join the job later."""
     if job.architecture == "hierarchical" and len(machines.edges) > 1:
         first = next(iter(machines.edges))

@@ -11,7 +11,7 @@ from drlctl.experiments.studies.fit.summary import explain_left_out
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel, PeerLost, RoundFailed, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.progress import Progress, between
+from drlctl.runtime.progress import Progress, scale_progress
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.fit_checks import resolve_job
@@ -21,7 +21,7 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
     """Let all nodes train for one step, so that the first job of a comparison does not pay for loading torch.  Raises as `run_job`."""
     data = DataSpec(num_clients=num_clients, partition="iid")
     job = FitJob(name="warm-up", architecture="hierarchical", data=data, rounds=1, edge_rounds=1, tau=TauSpec(tau=1))
-    run_job(nodes, job, between(progress, 0.0, 0.0))
+    run_job(nodes, job, scale_progress(progress, 0.0, 0.0))
 
 
 def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None) -> None:
@@ -33,7 +33,7 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, re
     jobs = ledger.remaining
     for index, job in enumerate(jobs):
         try:
-            records = run_job(nodes, job, between(progress, index / len(jobs), (index + 1) / len(jobs)), result)
+            records = run_job(nodes, job, scale_progress(progress, index / len(jobs), (index + 1) / len(jobs)), result)
         except (InvalidConfig, InvalidInput, InvalidModel, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise
@@ -91,13 +91,13 @@ def follow(
             note(*(f"{name} takes part from round {record.round} on" for name in record.clients if name in away))
             away.update(reasons)
             away.difference_update(record.clients)
-        progress(round_line(job, record), record.round / job.rounds)
+        progress(describe_round(job, record), record.round / job.rounds)
 
     report = session.run(on_record)
     if result is not None and job.architecture != "local":
         from drlctl.runtime.training.model import save_result  # imports torch
 
-        weights, frozen = session.weights()
+        weights, frozen = session.download_weights()
         save_result(job, weights, frozen, result)
     return report.records
 
@@ -110,7 +110,7 @@ def raise_if_node_ended(nodes: RunningNodes, failure: DrlctlError) -> None:
         raise SystemFailure(f"{ended}; so {failure}") from failure
 
 
-def round_line(job: FitJob, record: RoundRecord) -> str:
+def describe_round(job: FitJob, record: RoundRecord) -> str:
     """A line of text about a round."""
     accuracy = f", accuracy {record.accuracy:.1%}" if record.accuracy is not None else ""
     missing = f", {len(record.missing)} missing" if record.missing else ""

@@ -65,12 +65,12 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
     if not is_wanted and {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}.intersection(given):
         return job
     releases = ReleaseFolder(site)
-    if not releases.present():  # a trainer's host
+    if not releases.find_present():  # a trainer's host
         if is_wanted:
             raise InvalidConfig("fit.tau.rule is 'decided', which needs the site's releases: give --tau, or run this on its first machine")
         note("only a job from the site's first machine uses a learned tau")
         return job
-    release = releases.read(releases.present()).release
+    release = releases.read(releases.find_present()).release
     if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
         policy = releases.policy(release, job.model)
         if policy.cost_model.job is not None and not policy.chooser:

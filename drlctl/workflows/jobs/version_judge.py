@@ -10,18 +10,18 @@ from drlctl.experiments.studies.fit.comparison import VersionComparison, compare
 from drlctl.runtime.messages import FitJob, VersionOutcomes
 from drlctl.runtime.training.common.network import compute_logits, count_outcomes, load_weights, make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.model import job_of_model
+from drlctl.runtime.training.model import build_model_job
 
 
 class VersionJudge:
     """Compares new weights with each accepted version on the job's held-back data.  The first version is the job's model."""
 
     def __init__(self, job: FitJob) -> None:
-        """Raises InvalidDataset, and like `job_of_model`."""
+        """Raises InvalidDataset, and like `build_model_job`."""
         self._job = job
         self._held_back = load_job_data(job).test
         self._network = make_job_network(job)
-        load_weights(self._network, *job_of_model(job).start)
+        load_weights(self._network, *build_model_job(job).start)
         self._logits = compute_logits(self._network, self._held_back)
         self._accepted = [(self._logits, job.model_facts.new_classes)]
 

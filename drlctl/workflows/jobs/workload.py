@@ -14,7 +14,7 @@ from pathlib import Path
 from drlctl.client.client import AsyncClient
 from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import WorkloadConfig, draw_requests, mean_rate_per_s
+from drlctl.envs.workload import WorkloadConfig, compute_mean_rate_per_s, draw_requests
 from drlctl.runtime.artifacts.examples import has_labels, load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
@@ -27,14 +27,14 @@ LOOK_S = 0.2
 
 
 @contextlib.contextmanager
-def labelled_workload(scenario: Scenario, device: str) -> Iterator[None]:
+def send_labelled_workload(scenario: Scenario, device: str) -> Iterator[None]:
     """Send the scenario's requests to the device at this address while the `with` block runs, and then print a line about them."""
     model_dir = ensure_model(scenario.model)
     if not has_labels(model_dir, SPLIT):
         note(f"{scenario.model} has no examples with labels, so you send the requests")
         yield
         return
-    note(f"sending {mean_rate_per_s(scenario.workload):.3g} requests a second with labels; the live page shows the wrong answers")
+    note(f"sending {compute_mean_rate_per_s(scenario.workload):.3g} requests a second with labels; the live page shows the wrong answers")
     with LabelledWorkload(scenario.workload, model_dir, device) as workload:
         yield
     note(workload.describe())
@@ -90,7 +90,7 @@ class LabelledWorkload:
     async def _ask(self, client: AsyncClient, example: int) -> None:
         number = int(self._examples.labels[example])
         label = self._manifest.classes[number] if self._manifest.classes else str(number)
-        (data,) = self._examples.sent(example)
+        (data,) = self._examples.get_sent_inputs(example)
         try:
             answer = await client.infer(data, model=self._manifest.model, label=label, deadline_s=self._workload.deadline_s)
         except DrlctlError:

@@ -15,14 +15,14 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, difference_of
+from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import Setting, describe
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
-from drlctl.runtime.models.building.memory_use import loaded_bytes
-from drlctl.runtime.models.registry import add_folder, check_name, find_spec, names, register
-from drlctl.runtime.models.spec.options import ModelOptions, with_variant
+from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
+from drlctl.runtime.models.registry import add_folder, check_name, find_spec, list_names, register
+from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
 
@@ -93,7 +93,7 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
         if target in ZOO:
             return report(ensure_model(target, progress=progress))
         return report(build_own(find_spec(target), progress=progress))
-    if target not in ZOO and target in names():
+    if target not in ZOO and target in list_names():
         raise InvalidConfig(f"{target!r} is trained already; build it without --data, or give its architecture")
     with needs_extra("train", "training a network"):
         from drlctl.runtime.models.added.training_spec import make_spec
@@ -120,14 +120,14 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
 
     Raises InvalidModel if the network's code has changed its answers since the model was built, and like `with_variant` and `build_spec`.
     """
-    spec = with_variant(find_spec(name), variant, flops_share, new_name)
+    spec = add_variant(find_spec(name), variant, flops_share, new_name)
     check_name(spec.name)
     import_from_here()
     earlier = ensure_model(name, progress=progress)
     folder = build_spec(spec, progress=progress, earlier=earlier)
     inputs = load_examples(earlier, "test").inputs(0)
     full_variant = load_manifest(earlier).full_variant
-    if difference_of(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
+    if measure_deviation(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
         shutil.rmtree(folder)
         raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; add or build it again first")
     register(spec, folder=folder)
@@ -174,18 +174,18 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
         num_parameters=info.num_parameters,
         flops=info.flops,
         stored_bytes=info.stored_bytes,
-        loaded_bytes=loaded_bytes(directory, variant) if measure_memory else None,
+        loaded_bytes=measure_loaded_bytes(directory, variant) if measure_memory else None,
         stage_reference_s=info.stage_reference_s,
         head_reference_s=info.head_reference_s,
-        confidence=_confidence(directory, manifest, variant) if info.exit_thresholds else None,
+        confidence=_evaluate_exits(directory, manifest, variant) if info.exit_thresholds else None,
     )
 
 
-def _confidence(directory: Path, manifest: Manifest, variant: str) -> Confidence:
+def _evaluate_exits(directory: Path, manifest: Manifest, variant: str) -> Confidence:
     info = manifest.variants[variant]
     results = load_exit_results(directory, "test", variant)
     taken = take_exits(results.entropies, info.exit_thresholds)
-    costs_s = np.array(info.exit_costs_s(manifest.exit_ends))
+    costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     full_s = sum(info.stage_reference_s) + info.head_reference_s[-1]
     return Confidence(
         thresholds=info.exit_thresholds,

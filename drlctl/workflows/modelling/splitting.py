@@ -13,9 +13,9 @@ from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added.spec import add_spec
-from drlctl.runtime.models.building.builder import converter, prepared
+from drlctl.runtime.models.building.builder import make_converter, prepare_graph
 from drlctl.runtime.models.graph.cut_points import CutPoint
-from drlctl.runtime.models.graph.onnx_file import graph_size, read_graph, without_maps
+from drlctl.runtime.models.graph.onnx_file import measure_graph, read_graph, replace_maps
 from drlctl.runtime.models.graph.partition import find_stages, stage_at
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
@@ -50,25 +50,25 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
     Raises InvalidModel for a factory that makes no network, or none that can be built; MissingExtra for a factory without torch.
     """
     import_from_here()
-    spec = _spec_to_split(target, shape, dtype)
-    inputs = converter(spec)(draw_examples(spec.inputs.values(), 1, np.random.default_rng(spec.fit.seed)).inputs(0))
+    spec = _make_split_spec(target, shape, dtype)
+    inputs = make_converter(spec)(draw_examples(spec.inputs.values(), 1, np.random.default_rng(spec.fit.seed)).inputs(0))
     if spec.graph is not None:
-        model, _ = prepared(spec, without_maps(read_graph(Path(spec.graph))), inputs)
-        num_parameters, _ = graph_size(model)
+        model, _ = prepare_graph(spec, replace_maps(read_graph(Path(spec.graph))), inputs)
+        num_parameters, _ = measure_graph(model)
     else:
         with needs_extra("train", f"splitting {target}"):
             from drlctl.runtime.models.building.from_torch import export_network
-            from drlctl.runtime.models.learn.trained_network import untrained_network
-        model, num_parameters, _ = export_network(spec, untrained_network(spec, 0, inputs), inputs)
-        model = prepared(spec, model, inputs)[0] if spec.is_untouched else model
+            from drlctl.runtime.models.learn.trained_network import make_untrained_network
+        model, num_parameters, _ = export_network(spec, make_untrained_network(spec, 0, inputs), inputs)
+        model = prepare_graph(spec, model, inputs)[0] if spec.is_untouched else model
     candidates, chosen = find_stages(model, spec.cuts, max_stages or max(spec.max_stages, len(model.graph.output)), inputs)
     ends = stage_at(model, chosen).exit_ends
     stages = {cut.position: number for number, cut in enumerate(chosen)}
-    cuts = tuple(_cut(candidate, candidates[-1].flops, stages.get(candidate.position), ends) for candidate in candidates)
+    cuts = tuple(_make_cut(candidate, candidates[-1].flops, stages.get(candidate.position), ends) for candidate in candidates)
     return Split(target=target, input=spec.input, num_parameters=num_parameters, exit_ends=ends, cuts=cuts)
 
 
-def _spec_to_split(target: str, shape: str, dtype: str) -> ModelSpec:
+def _make_split_spec(target: str, shape: str, dtype: str) -> ModelSpec:
     """The specification of a model without its data, or one for a factory or an ONNX file."""
     if ":" in target:
         first, further = parse_inputs(shape, dtype)
@@ -80,6 +80,6 @@ def _spec_to_split(target: str, shape: str, dtype: str) -> ModelSpec:
     return replace(known, input=given or known.input, dataset=None, variants=("fp32",), flops_shares={})
 
 
-def _cut(candidate: CutPoint, total_flops: int, stages: int | None, exit_ends: tuple[int, ...]) -> Cut:
+def _make_cut(candidate: CutPoint, total_flops: int, stages: int | None, exit_ends: tuple[int, ...]) -> Cut:
     cut = Cut(**asdict(candidate), flops_fraction=candidate.flops / max(1, total_flops), stages=stages)
     return replace(cut, exits=tuple(exit for exit, end in enumerate(exit_ends) if end == stages))

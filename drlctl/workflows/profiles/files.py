@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from drlctl.console.output import ProgressLine, note
-from drlctl.envs.make import PROFILE_DIR, shipped_profiles
-from drlctl.envs.pairing import Pair, pair, stretch_notice
+from drlctl.envs.make import PROFILE_DIR, list_shipped_profiles
+from drlctl.envs.pairing import Pair, describe_stretch, pair
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.examples import has_labels, load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -16,24 +16,24 @@ from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.profiling.profile import Profile, load_profile, write_bits
 
 
-def profile_path(model: str) -> Path:
+def get_profile_path(model: str) -> Path:
     """The default file of a model's profile, in the current folder."""
     return Path("profiles") / f"{model}.json"
 
 
-def special_path(model: str, scenario: Scenario) -> Path:
+def get_special_path(model: str, scenario: Scenario) -> Path:
     """The file of a profile with measurements that only this scenario needs."""
-    return profile_path(f"{model}.{scenario.name}")
+    return get_profile_path(f"{model}.{scenario.name}")
 
 
-def new_profile_path(model: str, scenario: Scenario) -> Path:
+def choose_profile_path(model: str, scenario: Scenario) -> Path:
     """The file for a new profile: the model's default file, or the scenario's special one if the default file is still valid."""
-    path = profile_path(model)
+    path = get_profile_path(model)
     try:
         _check_model(load_profile(path))
     except InvalidProfile:
         return path
-    return special_path(model, scenario)
+    return get_special_path(model, scenario)
 
 
 def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> Pair | None:
@@ -44,8 +44,8 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
     Raises InvalidProfile for a `path` that does not fit, and InvalidConfig for a scenario that cannot run with the model.
     """
     if path is not None or scenario.profile:
-        return _noted(scenario, _read(scenario, model, path or Path(scenario.profile)))
-    for candidate in _candidates(scenario, model or scenario.model):
+        return _print_notices(scenario, _read(scenario, model, path or Path(scenario.profile)))
+    for candidate in _find_candidates(scenario, model or scenario.model):
         shipped = candidate.parent == PROFILE_DIR
         if shipped:
             name = f"the profile of {candidate.stem!r} that comes with drlctl"
@@ -58,17 +58,17 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
             continue
         if shipped:
             note(f"using {name}; `drlctl profile` measures one on this host")
-        return _noted(scenario, found)
+        return _print_notices(scenario, found)
     return None
 
 
-def _candidates(scenario: Scenario, model: str) -> Iterator[Path]:
+def _find_candidates(scenario: Scenario, model: str) -> Iterator[Path]:
     """Existing profiles of the model, the best first.  Version 0.1 wrote profiles/SCENARIO.json."""
-    yield from filter(Path.exists, (profile_path(model), special_path(model, scenario)))
-    earlier = profile_path(scenario.name)
+    yield from filter(Path.exists, (get_profile_path(model), get_special_path(model, scenario)))
+    earlier = get_profile_path(scenario.name)
     if earlier.exists() and model == scenario.model:
         yield earlier
-    if model in shipped_profiles():
+    if model in list_shipped_profiles():
         yield PROFILE_DIR / f"{model}.json"
 
 
@@ -81,8 +81,8 @@ def _read(scenario: Scenario, model: str, path: Path) -> Pair:
     return pair(scenario, profile)
 
 
-def _noted(scenario: Scenario, found: Pair) -> Pair:
-    note(*stretch_notice(scenario, found.scenario), *found.profile.steal_notice())
+def _print_notices(scenario: Scenario, found: Pair) -> Pair:
+    note(*describe_stretch(scenario, found.scenario), *found.profile.describe_steal())
     return found
 
 
@@ -95,7 +95,7 @@ def _check_model(profile: Profile) -> None:
     if profile.table:
         return
     try:
-        if profile.model in shipped_profiles() and (profile.of_running_nodes or not profile.model_version):
+        if profile.model in list_shipped_profiles() and (profile.of_running_nodes or not profile.model_version):
             directory = find_model(profile.model)
         else:
             with ProgressLine() as progress:
@@ -109,7 +109,7 @@ def _check_model(profile: Profile) -> None:
         change = f"version {manifest.version} in place of {profile.model_version}"
     elif manifest.exit_ends != profile.exit_ends or not profile.variants.keys() <= manifest.variants.keys():
         change = "other stages or variants"
-    elif profile.model not in shipped_profiles() and not _has_results_of(profile, directory):
+    elif profile.model not in list_shipped_profiles() and not _has_results_of(profile, directory):
         change = "other results on its examples"
     else:
         return

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
-from drlctl.envs.live.training_job import LiveJob, live_job
+from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
+from drlctl.envs.live.training_job import LiveJob, make_live_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.variation import link_in_force
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.simulation.variation import emulate_link
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
@@ -28,7 +28,7 @@ from drlctl.runtime.training.profile.job_profile import JobProfile
 from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import RateConfig
-from drlctl.runtime.transport.tcp_model import sent_at_s
+from drlctl.runtime.transport.tcp_model import compute_sent_at_s
 
 _SEEDS, _STARTS_S = range(8), tuple(range(0, 60, 5))
 """Seeds of rate traces, and start times in them, over which the time of a transfer is averaged."""
@@ -63,21 +63,22 @@ def profile_job_live(
     config = scenario.job
     if config is None:
         return None
-    from drlctl.runtime.training.profile.job_profiler import profile_job, step_s_of  # imports scipy.optimize, which takes a second
+    from drlctl.runtime.training.profile.job_profiler import measure_step_s, profile_job  # imports scipy.optimize, which takes a second
 
     fit = scenario.fit
     rng = np.random.default_rng(fit.seed)
     orders: list[list[int]] = [rng.permutation(config.taus).tolist() for _ in range(config.num_recordings + 1)]
-    first, *changing = (_Run("changing taus", decided_tau(fit, order[0]), order) for order in orders)
-    constant = _Run(f"tau {config.held_out_tau}", fixed_tau(fit, config.held_out_tau))
+    first, *changing = (_Run("changing taus", make_decided_tau(fit, order[0]), order) for order in orders)
+    constant = _Run(f"tau {config.held_out_tau}", make_fixed_tau(fit, config.held_out_tau))
     held_out = _record(scenario, nodes, [first, constant], lambda _: 0.0, progress)
 
     timed = [record for recording in held_out for record in recording.rounds]
-    step_s = step_s_of(timed)
+    step_s = measure_step_s(timed)
     transfer_s = float(np.median([record.transfer_s for record in timed]))
-    covered_s = EPISODES_COVERED * scenario.workload.num_requests / mean_rate_per_s(scenario.workload)
+    covered_s = EPISODES_COVERED * scenario.workload.num_requests / compute_mean_rate_per_s(scenario.workload)
     adaptive = [
-        _Run("adaptive tau", msgspec.structs.replace(adaptive_tau(fit), phi=phi, budget_s=MAX_STRETCH * config.record_s)) for phi in PHIS
+        _Run("adaptive tau", msgspec.structs.replace(make_adaptive_tau(fit), phi=phi, budget_s=MAX_STRETCH * config.record_s))
+        for phi in PHIS
     ]
     with start_fast_nodes() as fast:
         fitted = _record(scenario, fast, [*changing, *adaptive], lambda record: (record.tau * step_s + transfer_s) / covered_s, progress)
@@ -86,25 +87,25 @@ def profile_job_live(
 
 def make_wan_model(scenario: Scenario, wan: LinkProfile) -> Callable[[float, float], float]:
     """(bytes of an update, bytes of the weights) -> seconds that a round of the scenario's job spends between edge and server."""
-    link = link_in_force(scenario.topology.wan, wan)
+    link = emulate_link(scenario.topology.wan, wan)
 
-    def wan_s(up_bytes: float, down_bytes: float) -> float:
+    def estimate_wan_s(up_bytes: float, down_bytes: float) -> float:
         if scenario.fit.root == "edge":
             return 0.0
-        to_all_s = mean_transfer_s(link.down_rate, "down", scenario.fit.data.num_clients * down_bytes)
-        return mean_transfer_s(link.rate, "up", up_bytes) + to_all_s + 2 * link.delay_s
+        to_all_s = estimate_transfer_s(link.down_rate, "down", scenario.fit.data.num_clients * down_bytes)
+        return estimate_transfer_s(link.rate, "up", up_bytes) + to_all_s + 2 * link.delay_s
 
-    return wan_s
+    return estimate_wan_s
 
 
-def mean_transfer_s(rate: RateConfig, direction: str, num_bytes: float) -> float:
+def estimate_transfer_s(rate: RateConfig, direction: str, num_bytes: float) -> float:
     """Mean time of a transfer over the idle wan, s."""
     traces = [draw_rates(rate, seed, "wan", direction, 0.0) for seed in _SEEDS]
-    times = [sent_at_s(trace, rates.tolist(), num_bytes, start_s) - start_s for trace, rates in traces for start_s in _STARTS_S]
+    times = [compute_sent_at_s(trace, rates.tolist(), num_bytes, start_s) - start_s for trace, rates in traces for start_s in _STARTS_S]
     return float(np.mean(times))
 
 
-def job_lines(measured: JobProfile) -> list[str]:
+def describe_job_profile(measured: JobProfile) -> list[str]:
     """Lines of text about the measurements."""
     times = f"a local step {measured.step_s * 1e3:.1f} ms, {measured.up_bytes / 1e3:.0f} kB up"
     return [
@@ -117,7 +118,7 @@ def _record(
     scenario: Scenario, nodes: RunningNodes, runs: Sequence[_Run], share_of: Callable[[RoundRecord], float], progress: Progress
 ) -> list[Recording]:
     """Record each run for `job.record_s`, or until the shares of its rounds add up to 1."""
-    job = live_job(scenario, nodes)
+    job = make_live_job(scenario, nodes)
     assert job is not None
     assert scenario.job is not None
     record_s = scenario.job.record_s

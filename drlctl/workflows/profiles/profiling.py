@@ -8,27 +8,27 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine, note
-from drlctl.envs.cost.speeds import profile_at_speeds, reported_speeds
+from drlctl.envs.cost.speeds import fit_profile_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
-from drlctl.envs.live.training_job import job_access
-from drlctl.envs.pairing import Pair, for_model, pair, stretch_notice
+from drlctl.envs.live.training_job import build_job_access
+from drlctl.envs.pairing import Pair, describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.calibration import Residuals, calibrate, calibration_scenario
+from drlctl.envs.simulation.calibration import Residuals, calibrate, make_calibration_scenario
 from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.host.keep_awake import kept_awake
+from drlctl.runtime.host.keep_awake import keep_host_awake
 from drlctl.runtime.messages import TIERS, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.workflows.profiles.files import find_pair, new_profile_path
+from drlctl.workflows.profiles.files import choose_profile_path, find_pair
 from drlctl.workflows.profiles.job_profiling import profile_job_live
 
 
@@ -41,7 +41,7 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
     if found is not None:
         return found
     model = model or scenario.model
-    file = new_profile_path(model, scenario)
+    file = choose_profile_path(model, scenario)
     with ProgressLine() as progress:
         chosen = adapt_to_model(scenario, model, progress)
         note(f"measuring {model!r} on device, edge and cloud, because no profile fits; this takes one to a few minutes")
@@ -56,8 +56,8 @@ def adapt_to_model(scenario: Scenario, model: str, progress: Progress) -> Scenar
     """The scenario with requests to a model that has no profile yet.  The model is built if needed.  Raises what `ensure_model` raises."""
     if model == scenario.model:
         return scenario
-    chosen = for_model(scenario, model, load_manifest(ensure_model(model, progress=progress)).full_reference_s)
-    note(*stretch_notice(scenario, chosen))
+    chosen = stretch_to_model(scenario, model, load_manifest(ensure_model(model, progress=progress)).full_reference_s)
+    note(*describe_stretch(scenario, chosen))
     return chosen
 
 
@@ -68,16 +68,16 @@ def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Resid
     start, PeerLost if it does not answer, and what `profile_job_live` raises.
     """
     ensure_model(scenario.model, progress=progress)
-    with started_nodes(scenario) as nodes, kept_awake(scenario.evaluation.keep_awake) as awake:
+    with start_scenario_nodes(scenario) as nodes, keep_host_awake(scenario.evaluation.keep_awake) as awake:
         profile, residuals = _profile_nodes(scenario, nodes, progress)
     return replace(profile, kept_awake=awake), residuals
 
 
-def started_nodes(scenario: Scenario) -> RunningNodes:
+def start_scenario_nodes(scenario: Scenario) -> RunningNodes:
     """The scenario's nodes on this host, as a context manager, with one device for requests.  Raises SystemFailure."""
-    alone = replace(scenario, topology=scenario.topology.without_reuse())
+    alone = replace(scenario, topology=scenario.topology.strip_reuse())
     model_dirs = ensure_models(scenario.models)
-    access = job_access(scenario)
+    access = build_job_access(scenario)
     return launch_nodes(alone.topology, *model_dirs, entry=NODE_ENTRY, num_devices=alone.num_devices, training=access)
 
 
@@ -90,17 +90,17 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
             with Session(context, nodes.addresses[tier]) as session:
                 reports[tier] = session.status()
     progress("testing codecs on the model's examples", 0.0)
-    reference = reference_profile(model_dir, scenario.techniques.codecs + scenario.techniques.picture_codecs, is_for_experiments=True)
+    reference = build_reference_profile(model_dir, scenario.techniques.codecs + scenario.techniques.picture_codecs, is_for_experiments=True)
     progress("leakage at each cut, batches and caches", 0.5)
     measured = _apply_reports(complete_reference(reference, model_dir, scenario.topology.device.filter), scenario, reports)
     progress("calibrating the simulator on real requests", 0.7)
     manifest = load_manifest(model_dir)
     examples = load_sample(model_dir, "test")
-    light = calibration_scenario(scenario, measured)
+    light = make_calibration_scenario(scenario, measured)
     with LiveSystem(light, nodes.device_address, nodes.edge_address, manifest, examples, profile=measured) as live:
         profile, residuals = calibrate(measured, scenario, live)
     unemulated = replace(scenario, topology=Topology())
-    job = profile_job_live(scenario, nodes, lambda: started_nodes(unemulated), profile.wan, progress)
+    job = profile_job_live(scenario, nodes, lambda: start_scenario_nodes(unemulated), profile.wan, progress)
     # Other scenarios convert the times to their own speeds (envs/pairing.py), so the profile names none.
     return replace(profile, job=job, host_steal=residuals.host_steal, speeds=None), residuals
 
@@ -109,11 +109,11 @@ def _apply_reports(reference: Profile, scenario: Scenario, reports: dict[Tier, S
     """The reference with the speeds, memory and execution providers that the nodes report."""
     topology = scenario.topology
     telemetry = [report.telemetry[0] for report in reports.values()]
-    profile = profile_at_speeds(reference, reported_speeds(telemetry, reference.model_version))
+    profile = fit_profile_to_speeds(reference, read_reported_speeds(telemetry, reference.model_version))
     machines = {}
     for tier, report in reports.items():
         machines[tier] = replace(profile.machines[tier], node=report.name, host=report.host, processor=report.processor)
-        emulated_s = topology.tier(tier).full_model_s_for(reference.host_full_model_s)
+        emulated_s = topology.tier(tier).compute_full_model_s(reference.host_full_model_s)
         if emulated_s > reference.host_full_model_s:
             machines[tier] = replace(machines[tier], full_model_s=emulated_s, emulated=True)
     variants = {
@@ -123,7 +123,7 @@ def _apply_reports(reference: Profile, scenario: Scenario, reports: dict[Tier, S
     return replace(
         profile,
         scenario=scenario.name,
-        scenario_digest=scenario.topology_digest(),
+        scenario_digest=scenario.hash_topology(),
         machines=machines,
         variants=variants,
         memory_bytes={node.tier: node.memory_bytes for node in telemetry},

@@ -26,11 +26,11 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.runtime.config import named_files
+from drlctl.runtime.config import list_named_files
 from drlctl.runtime.messages import TIERS, LinkView, RouteView
 from drlctl.runtime.node.device.waiting import STALL_S
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, without_emulation
+from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, strip_emulation
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, ConstantRate, TraceRate
 
 SHORTEST_GAP_S = 1e-4
@@ -240,8 +240,8 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
     edges = sorted({edge for names in used.values() for edge in names})
     any_edge = () if keeps_home else edges
     topology = replace(
-        without_emulation(described.usual_nodes()),
-        uplink=_replay_link(described.uplink_of(usual.name, "").config, trace_uplink(devices, any_edge), folder),
+        strip_emulation(described.keep_usual_nodes()),
+        uplink=_replay_link(described.get_uplink(usual.name, "").config, trace_uplink(devices, any_edge), folder),
         wan=_replay_link(described.wan, _trace_wan(devices, edges), folder),
     )
     if described.cloud_uplink is not None and clouds and (direct := trace_uplink(devices, clouds)):
@@ -251,10 +251,10 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
     device_groups = {
         _name_node(device.name): DeviceGroup(
             time_factor=_limit_factor(
-                device.find_slowdown("device") / usual.find_slowdown("device") * described.group("device", device.name).time_factor
+                device.find_slowdown("device") / usual.find_slowdown("device") * described.get_group("device", device.name).time_factor
             ),
             cores=max(request.speeds["device"].cores.number for request in device.requests if "device" in request.speeds),
-            uplink=_replay_link(described.uplink_of(device.name, "").config, trace_uplink([device], any_edge), folder),
+            uplink=_replay_link(described.get_uplink(device.name, "").config, trace_uplink([device], any_edge), folder),
             edges=tuple(map(_name_node, used[device.name])),
         )
         for device in devices
@@ -282,12 +282,12 @@ def _replay_edge(name: str, described: Topology, devices: Sequence[Timeline], us
     own = trace_uplink(devices, [name])
     shared = trace_uplink(devices)
     if described.routing != "home" and own and shared and own.differs_from(shared):
-        uplink = _replay_link(described.uplink_of(usual.name, name).config, own, folder)
+        uplink = _replay_link(described.get_uplink(usual.name, name).config, own, folder)
     return EdgeGroup(
         time_factor=_limit_factor(median(home.speed.slowdown * view.time_factor for home, view in seen) / usual.find_slowdown("edge")),
         cores=min(median_low(view.cores or home.num_cores for home, view in seen), 1024),
         uplink=uplink,
-        wan=_replay_link(described.wan_of(name).config, _trace_wan(devices, [name]), folder),
+        wan=_replay_link(described.get_wan(name).config, _trace_wan(devices, [name]), folder),
     )
 
 
@@ -308,7 +308,7 @@ def keep_world(world: Pair, folder: Path) -> Pair:
     folder.mkdir(parents=True, exist_ok=True)
     save_profile(world.profile, kept.profile)
     text = msgspec.json.encode(replace(world.scenario, profile=kept.profile.name))
-    for path in {*named_files(world.scenario.topology), *named_files(world.scenario.workload)}:
+    for path in {*list_named_files(world.scenario.topology), *list_named_files(world.scenario.workload)}:
         shutil.copy(path, folder)
         text = text.replace(msgspec.json.encode(path), msgspec.json.encode(Path(path).name))
     kept.save_scenario(msgspec.json.decode(text, type=Scenario))

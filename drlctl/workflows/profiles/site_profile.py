@@ -12,10 +12,10 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.controller.recorder import Recorded
-from drlctl.envs.cost.speeds import profile_at_speeds
+from drlctl.envs.cost.speeds import fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
-from drlctl.policy.generalist import within_profile
+from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -34,8 +34,8 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
         if reached := [request for request in requests if tier in request.speeds]:
             speeds[tier] = sorted((request.speeds[tier] for request in reached), key=lambda one: one.speed.slowdown)[len(reached) // 2]
             memory_bytes[tier] = max(0, median_low(request.memory_bytes.get(tier, 0) for request in reached))
-    profile = profile_at_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
-    profile = fit_speeds_and_links(profile, within_profile(description, profile), [(one.observation, one.ended) for one in requests])
+    profile = fit_profile_to_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
+    profile = fit_speeds_and_links(profile, restrict_to_profile(description, profile), [(one.observation, one.ended) for one in requests])
     return replace(
         _fit_overheads(profile, description, requests),
         scenario=description.name,
@@ -54,7 +54,7 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
     if files is None or not sizes:
         return profile
     if 2 * sum(bool(request.observation.tensor_bytes) for request in requests) > len(sizes):
-        files = files.slowed(dict.fromkeys(TIERS, 0.0))
+        files = files.scale_times(dict.fromkeys(TIERS, 0.0))
     rng = np.random.default_rng(0)
     answers = profile.variants[profile.full_variant].correct
     num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in answers.items()}

@@ -8,27 +8,27 @@ from pathlib import Path
 import msgspec
 
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.records import by_policy
+from drlctl.experiments.results.records import group_by_policy
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.studies.fit.summary import FitSummary
 from drlctl.experiments.studies.levels.measures import LevelSummary, summarise_level
 from drlctl.experiments.studies.levels.report import LevelsRun
-from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, at_fixed_pace, training_jobs
+from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, fix_slowdowns, make_training_jobs
 from drlctl.experiments.studies.levels.serving import serve_levels
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidConfig, RoundFailed
 from drlctl.runtime.files import write_json
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.models.added.fitted_spec import fitted_spec
+from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.build import build_spec, ensure_model
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.registry import find_spec
-from drlctl.runtime.progress import Progress, between
-from drlctl.runtime.topology import node_name
+from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.runtime.topology import make_node_name
 from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.model import save_result
-from drlctl.workflows.jobs.beside_requests import with_times_of
+from drlctl.workflows.jobs.beside_requests import copy_reference_times
 from drlctl.workflows.jobs.fit_checks import resolve_job
 from drlctl.workflows.jobs.fitting import fit
 
@@ -46,14 +46,14 @@ def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, p
     if not find_spec(scenario.fit.model_name).has_labels:
         raise InvalidConfig(f"the levels answer labelled examples of {scenario.fit.model_name!r}, which has none; add it with --data")
     reference_s = load_manifest(ensure_model(scenario.model, progress=progress)).full_reference_s
-    throttled = msgspec.structs.replace(scenario, topology=at_fixed_pace(scenario.topology, reference_s))
+    throttled = msgspec.structs.replace(scenario, topology=fix_slowdowns(scenario.topology, reference_s))
     folder = create_run(root, throttled, seeds=[scenario.fit.seed], name=run_name)
     num_requests = scenario.evaluation.num_requests
     meter = StealMeter()
-    jobs = training_jobs(throttled.fit)
-    trained = _train(throttled, jobs, folder, between(progress, 0.0, TRAINED))
-    networks = _export(jobs, folder, between(progress, TRAINED, EXPORTED))
-    served = by_policy(serve_levels(throttled, networks, num_requests, folder, between(progress, EXPORTED, 1.0)))
+    jobs = make_training_jobs(throttled.fit)
+    trained = _train(throttled, jobs, folder, scale_progress(progress, 0.0, TRAINED))
+    networks = _export(jobs, folder, scale_progress(progress, TRAINED, EXPORTED))
+    served = group_by_policy(serve_levels(throttled, networks, num_requests, folder, scale_progress(progress, EXPORTED, 1.0)))
     manifests = {place: [load_manifest(directory) for directory in group] for place, group in networks.items()}
     summaries = tuple(
         summarise_level(level, jobs[level.training], trained[level.training], manifests[level.training], served[level.key])
@@ -61,10 +61,10 @@ def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, p
     )
     run = LevelsRun(
         folder=str(folder.path),
-        info=_info(throttled.fit, num_requests),
-        emulated=tuple(throttled.topology.emulation_notice()),
+        info=_describe_study(throttled.fit, num_requests),
+        emulated=tuple(throttled.topology.describe_emulation()),
         levels=summaries,
-        notes=_notes(summaries, manifests["cloud"][0], meter.fraction()),
+        notes=_make_notes(summaries, manifests["cloud"][0], meter.fraction()),
     )
     write_json(folder.summary, run)
     return folder
@@ -82,30 +82,30 @@ def _export(jobs: Mapping[Place, FitJob], folder: RunFolder, progress: Progress)
     """Export the server's network of each job, or that of each device, as model folders with the same reference times."""
     networks: dict[Place, list[Path]] = {place: [] for place in jobs}
     for index, (place, job) in enumerate(jobs.items()):
-        devices = [node_name("device", number) for number in range(job.data.num_clients)]
+        devices = [make_node_name("device", number) for number in range(job.data.num_clients)]
         resolved, (_, frozen) = resolve_job(job)
         for node in devices if job.architecture == "local" else [job.root]:
             weights = folder.training / f"{job.name}-{node}.safetensors"
             progress(f"building {weights.stem}", index / len(jobs))
             save_result(resolved, read_trained(RunFolder(folder.training).nodes / job.name / node), frozen, weights)
-            spec = fitted_spec(find_spec(job.model_name), weights, resolved.data.classes)
+            spec = make_fitted_spec(find_spec(job.model_name), weights, resolved.data.classes)
             directory = build_spec(msgspec.structs.replace(spec, name=weights.stem, variants=(VARIANT,)), folder.path)
             networks[place].append(directory)
-            write_manifest(with_times_of(load_manifest(networks["cloud"][0]), load_manifest(directory)), directory)
+            write_manifest(copy_reference_times(load_manifest(networks["cloud"][0]), load_manifest(directory)), directory)
     return networks
 
 
-def _info(job: FitJob, num_requests: int) -> str:
+def _describe_study(job: FitJob, num_requests: int) -> str:
     return (
         f"{job.model_name} on {job.data.source}: {job.data.num_clients} devices, {job.data.partition} data, "
         f"{job.rounds * job.tau.tau} local steps each; then {num_requests} requests at every level, one at a time."
     )
 
 
-def _notes(summaries: Sequence[LevelSummary], manifest: Manifest, steal: float | None) -> tuple[str, ...]:
+def _make_notes(summaries: Sequence[LevelSummary], manifest: Manifest, steal: float | None) -> tuple[str, ...]:
     """Remarks that follow from the figures."""
     apart = max(abs(one.served_accuracy - (one.training.accuracy or 0.0)) for one in summaries)
-    cuts = [manifest.variants[VARIANT].cut_bytes(cut) for cut in range(manifest.num_stages)]
+    cuts = [manifest.variants[VARIANT].count_cut_bytes(cut) for cut in range(manifest.num_stages)]
     low, high = summaries[-1].accuracy_range
     notes = [
         f"Each level serves the network that it has trained; their accuracies differ by at most {100 * apart:.2f} points.",

@@ -23,19 +23,19 @@ from drlctl.experiments.running.evaluate import (
     EpisodeRunner,
     Evaluation,
     Turn,
-    for_evaluation,
+    adapt_for_evaluation,
     run_turns,
 )
 from drlctl.experiments.studies.policies.simulated import SPLIT
-from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, effects
-from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial, all_techniques, technique_names
+from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, compute_effects
+from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial, list_technique_names, make_all_techniques
 from drlctl.policy.fallback import NODE_ENTRY
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress, between
-from drlctl.workflows.comparison.evaluation import with_evaluation
-from drlctl.workflows.comparison.matchup import record_sources
+from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.workflows.comparison.evaluation import override_evaluation
+from drlctl.workflows.comparison.matchup import make_record_sources
 from drlctl.workflows.modelling.models import show_model
 from drlctl.workflows.profiles.profiling import profile_live
 
@@ -62,22 +62,22 @@ def run_techniques(
 ) -> tuple[RunFolder, tuple[Effect, ...]]:
     """Measure every technique (or those in `names`) off and on, live; write records and techniques.json into a run folder.
 
-    `seeds` has one seed for each block, `num_requests` is the length of a block; defaults: `in_blocks`.  Failed episodes are in
+    `seeds` has one seed for each block, `num_requests` is the length of a block; defaults: `split_into_blocks`.  Failed episodes are in
     `Effect.lost`.  Raises InvalidInput for an unknown name and for a technique without a block both off and on, and what `profile_live`
     and `create_run` raise.
     """
     entry = show_model(scenario.model)
     is_task = entry.manifest is not None and bool(entry.manifest.models)
-    _check_names(names, technique_names(entry.variants, _codecs(scenario), is_task=is_task), "technique")
-    shown = with_all_techniques(in_blocks(scenario), names)
-    evaluated = for_evaluation(with_evaluation(shown, seeds, num_requests))
-    profile, _ = profile_live(evaluated, between(progress, 0.0, PROFILE_SHARE))
-    known = {technique.name: technique for technique in all_techniques(evaluated, build_cost_model(profile, evaluated))}
+    _check_names(names, list_technique_names(entry.variants, _choose_codecs(scenario), is_task=is_task), "technique")
+    shown = enable_techniques(split_into_blocks(scenario), names)
+    evaluated = adapt_for_evaluation(override_evaluation(shown, seeds, num_requests))
+    profile, _ = profile_live(evaluated, scale_progress(progress, 0.0, PROFILE_SHARE))
+    known = {technique.name: technique for technique in make_all_techniques(evaluated, build_cost_model(profile, evaluated))}
     _check_names(names, known, "technique of this model")
     chosen = [known[name] for name in names or known]
     folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, name=run_name)
     save_profile(profile, folder.profile)
-    found = _measure(chosen, profile, folder, between(progress, PROFILE_SHARE, 1.0))
+    found = _measure(chosen, profile, folder, scale_progress(progress, PROFILE_SHARE, 1.0))
     write_json(folder.path / EFFECTS_NAME, found)
     return folder, found
 
@@ -85,16 +85,16 @@ def run_techniques(
 def _check_names(names: Iterable[str], known: Collection[str], what: str) -> None:
     for name in names:
         if name not in known:
-            raise InvalidInput(unknown_name(what, name, known))
+            raise InvalidInput(describe_unknown_name(what, name, known))
 
 
-def _codecs(scenario: Scenario) -> tuple[str, ...]:
+def _choose_codecs(scenario: Scenario) -> tuple[str, ...]:
     if len(scenario.techniques.codecs) > 1:
         return scenario.techniques.codecs
     return CODECS
 
 
-def in_blocks(scenario: Scenario) -> Scenario:
+def split_into_blocks(scenario: Scenario) -> Scenario:
     """The scenario evaluated on as many requests, in shorter episodes."""
     seeds = scenario.evaluation.seeds
     num_requests = scenario.evaluation.num_requests
@@ -103,7 +103,7 @@ def in_blocks(scenario: Scenario) -> Scenario:
     return msgspec.structs.replace(scenario, evaluation=evaluation)
 
 
-def in_turns(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tuple[int, str, TechniqueTrial]]:
+def alternate_trials(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tuple[int, str, TechniqueTrial]]:
     """(seed, policy, trial) in order.  Off and on of a technique follow each other in every block; in every second block on comes first."""
     turns = []
     for block, seed in enumerate(seeds):
@@ -113,9 +113,9 @@ def in_turns(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tupl
     return turns
 
 
-def with_all_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
+def enable_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
     """The scenario with early exits and all codecs: its own if it lists any; if `names` are given, only the codecs among them."""
-    codecs = _codecs(scenario)
+    codecs = _choose_codecs(scenario)
     if names:
         codecs = tuple(codec for codec in codecs if codec == "identity" or f"codec {codec}" in names)
     topology = msgspec.structs.replace(scenario.topology, decision_budget_s=max(DECISION_BUDGET_S, scenario.topology.decision_budget_s))
@@ -133,11 +133,11 @@ def _measure(techniques: Sequence[Technique], profile: Profile, folder: RunFolde
     with RecordWriter(folder.records) as writer:
         for group in groups.values():
             share = len(group) / len(techniques)
-            evaluation = _run_group(group, profile, folder.path.name, writer, between(progress, done, done + share))
+            evaluation = _run_group(group, profile, folder.path.name, writer, scale_progress(progress, done, done + share))
             records += evaluation.records
             failures += evaluation.failures
             done += share
-    return effects(techniques, records, failures)
+    return compute_effects(techniques, records, failures)
 
 
 def _run_group(group: list[Technique], profile: Profile, run: str, writer: RecordWriter, progress: Progress) -> Evaluation:
@@ -145,15 +145,15 @@ def _run_group(group: list[Technique], profile: Profile, run: str, writer: Recor
     off = group[0].off.scenario
     on = group[0].on.scenario
     with contextlib.ExitStack() as stack:
-        off_runner = stack.enter_context(_runner(off, profile, run))
-        on_runner = off_runner if on == off else stack.enter_context(_runner(on, profile, run))
+        off_runner = stack.enter_context(_make_runner(off, profile, run))
+        on_runner = off_runner if on == off else stack.enter_context(_make_runner(on, profile, run))
         turns = [
             Turn(off_runner if trial.scenario == off else on_runner, name, Static(name, trial.decision), seed)
-            for seed, name, trial in in_turns(group, off.evaluation.seeds)
+            for seed, name, trial in alternate_trials(group, off.evaluation.seeds)
         ]
         return run_turns(turns, keep_awake=off.evaluation.keep_awake, writer=writer, progress=progress)
 
 
-def _runner(scenario: Scenario, profile: Profile, run: str) -> EpisodeRunner:
-    sources = record_sources(scenario, profile, build_cost_model(profile, scenario))
+def _make_runner(scenario: Scenario, profile: Profile, run: str) -> EpisodeRunner:
+    sources = make_record_sources(scenario, profile, build_cost_model(profile, scenario))
     return EpisodeRunner(scenario, lambda: launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY), run=run, sources=sources)

@@ -18,28 +18,28 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle
-from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
-from drlctl.envs.cost.catalogue import build_catalogue_costs, decisions_digest
-from drlctl.envs.cost.model import allowed_decisions
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds, reported_speeds
+from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
+from drlctl.envs.cost.model import list_allowed_decisions
+from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import Scenario, with_settings
-from drlctl.envs.simulation.variation import with_edge_load
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.scenario import Scenario, override_settings
+from drlctl.envs.simulation.variation import scale_background
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.running.rollout import run_episode
-from drlctl.policy.generalist import measure_reference, within_profile
+from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, unknown_name
+from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, describe_unknown_name
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.site.description import read_site_scenario
 from drlctl.site.devices import SiteDevice, ask_status
-from drlctl.site.folder import measured_dir
+from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
@@ -81,7 +81,7 @@ class MeasuredSite(NamedTuple):
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
         """The bundle's decisions that keep to the site's limits on privacy and losses."""
-        allowed = set(allowed_decisions(self.pair.profile, self.pair.scenario))
+        allowed = set(list_allowed_decisions(self.pair.profile, self.pair.scenario))
         return [decision for decision in bundle.manifest.cost_model.decisions if decision in allowed]
 
     def fit_bundle(self, bundle: Bundle) -> Bundle:
@@ -92,8 +92,8 @@ class MeasuredSite(NamedTuple):
         decisions = self.keep_allowed(bundle)
         measured = zip(TIERS, profile.speeds or (), strict=True)
         speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
-        fitted = bundle.fitted(at_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
-        return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=decisions_digest(decisions)))
+        fitted = bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
+        return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=hash_decisions(decisions)))
 
     @property
     def live_profile(self) -> Profile:
@@ -104,33 +104,33 @@ class MeasuredSite(NamedTuple):
         if self.reference.files is None or profile.speeds is None:
             return profile
         decoding = {tier: speed.decoding for tier, speed in zip(profile.machines, profile.speeds, strict=True)}
-        return replace(profile, files=self.reference.files.slowed(decoding))
+        return replace(profile, files=self.reference.files.scale_times(decoding))
 
 
-def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
+def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
     """Fit a world to the recorded requests for a model, by default the site's first.  With too few, its own requests measure the devices.
 
-    `settings` change that world, as in `with_settings`.  `only_connected`: leave out the devices that do not answer now.
+    `settings` change that world, as in `override_settings`.  `only_connected`: leave out the devices that do not answer now.
     Raises InvalidRelease without a site, InvalidInput for another model or if no device can be used, InvalidConfig and SystemFailure.
     """
     releases = ReleaseFolder(site)
-    if not (number := releases.present()):
+    if not (number := releases.find_present()):
         raise InvalidRelease(f"{site} is no site with a release: run this on the controller's host, or name the site's folder after --site")
     release = releases.read(number).release
     released = next((one for one in release.models if model in ("", one.model)), None)
     if released is None:
-        raise InvalidInput(unknown_name("model of the site", model, list(release.versions)))
-    model_dir = releases.model_dir(released)
+        raise InvalidInput(describe_unknown_name("model of the site", model, list(release.versions)))
+    model_dir = releases.get_model_dir(released)
     described = read_site_scenario(site)
-    wanted = with_settings(described, settings)
+    wanted = override_settings(described, settings)
     reference = measure_reference(model_dir, wanted)
     scenario = replace(
-        leave_out_reuse(within_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
+        leave_out_reuse(restrict_to_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
     )
     machines = read_members(site).machines
     names = [machine.name for machine in machines if machine.tier == "device"]
     recorded = read_timelines(site)
-    notices = described.topology.emulation_notice()
+    notices = described.topology.describe_emulation()
     scratch = Path(tempfile.mkdtemp(prefix="drlctl-"))
     atexit.register(shutil.rmtree, scratch, ignore_errors=True)
 
@@ -158,7 +158,7 @@ def measured_site(site: Path, model: str = "", settings: Sequence[str] | None = 
     if len(names) == 1:  # so whatever else the edge reports is in no record
         load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
     without_job = [setting for setting in settings or () if not setting.startswith("job")]
-    scenario = with_settings(replace(scenario, background=with_edge_load(scenario, profile, min(load, LARGEST_LOAD))), without_job)
+    scenario = override_settings(replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))), without_job)
     if leave_out_reuse(described) != described:
         notices.append("caches and frame filters are left out: every request is computed")
     notices[:0] = _describe(scenario, profile, devices, load)
@@ -179,8 +179,8 @@ def read_timelines(site: Path) -> list[Timeline]:
     """The recent requests of each device to each model, in its released version.  Raises InvalidRelease and OSError."""
     releases = ReleaseFolder(site)
     timelines = []
-    for model, version in releases.read(releases.present()).release.versions.items():
-        for requests in read_by_device(measured_dir(site), model, MOST_REQUESTS):
+    for model, version in releases.read(releases.find_present()).release.versions.items():
+        for requests in read_by_device(get_measured_dir(site), model, MOST_REQUESTS):
             of_version = [request for request in requests if request.observation.version == version]
             if len(of_version) > 1:
                 timelines.append(Timeline(of_version))
@@ -206,7 +206,7 @@ def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Ti
 def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
     """Whether a device answers, and knows its own speed and that of an edge.  If not, `notices` gets the reason."""
     try:
-        if {"device", "edge"} <= reported_speeds(ask_status(site, device).telemetry, "").keys():
+        if {"device", "edge"} <= read_reported_speeds(ask_status(site, device).telemetry, "").keys():
             return True
         notices.append(f"left out: device {device} reaches no edge")
     except SystemFailure as exc:
@@ -218,13 +218,13 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
     """Let a device send a light load to each tier that it reaches and may use.  The controller records none of it."""
     scenario, reference = described
     nodes = ask_status(site, name).telemetry
-    speeds = reported_speeds(nodes, reference.model_version)
+    speeds = read_reported_speeds(nodes, reference.model_version)
     record = partial(Recorded, device=name, speeds=speeds, memory_bytes={node.tier: node.memory_bytes for node in nodes})
     slowest_s = reference.host_full_model_s * max(one.speed.slowdown for one in speeds.values())
     rate_per_s = 1 / (0.1 + 2 * slowest_s)
     light = replace(scenario.workload, num_requests=NUM_PROBES, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, deadline_s=60.0)
-    allowed = allowed_decisions(reference, scenario)
-    decisions = [decision for decision in reference.on_each_tier(reference.full_variant)[: len(speeds)] if decision in allowed]
+    allowed = list_allowed_decisions(reference, scenario)
+    decisions = [decision for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)] if decision in allowed]
     requests = []
     with contextlib.closing(SiteDevice(site, name, Pair(replace(scenario, workload=light), reference), model_dir, decisions)) as device:
         for decision in decisions:
@@ -233,7 +233,9 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
             for outcome in episode.outcomes:
                 if (choice := episode.choices.get(outcome.request_id)) is not None:
                     seen = choice.observation
-                    requests.append(record(at_s=began_at_s + seen.at_s, observation=seen, ended=ended_of(seen.request_id, outcome)))
+                    requests.append(
+                        record(at_s=began_at_s + seen.at_s, observation=seen, ended=summarise_outcome(seen.request_id, outcome))
+                    )
     if sum(request.observation.nodes[1].reachable for request in requests) < 2:
         raise SystemFailure(f"device {name} was too busy to be measured, or has lost its edge; see `drlctl status`, and try again")
     return Timeline(requests)
@@ -252,7 +254,7 @@ def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timel
 def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline], load: float) -> list[str]:
     workload = scenario.workload
     lines = [f"{profile.model} on {len(devices)} device(s) and {scenario.topology.num_edges} edge(s)"]
-    lines += hardware_of(scenario, profile).describe()
+    lines += derive_hardware(scenario, profile).describe()
     for device in devices:
         if workload.arrivals and (link := trace_uplink([device])):
             lines.append(
@@ -261,13 +263,14 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
                 f" without a server for {link.outage_share:.1%} of the time"
             )
     lines.append(
-        f"load: {mean_rate_per_s(workload):.3g} requests/s of {profile.input_bytes / 1e3:,.1f} kB; deadline {workload.deadline_s:g} s;"
+        f"load: {compute_mean_rate_per_s(workload):.3g} requests/s of {profile.input_bytes / 1e3:,.1f} kB;"
+        f" deadline {workload.deadline_s:g} s;"
         f" other models and devices use {load:.0%} of an edge"
     )
     return lines
 
 
 def tune_rule(name: str, site: Path, model: str) -> str:
-    """Tune a rule in the world of a site's model, and return it as a chooser.  Raises as `measured_site`."""
-    scenario, profile = measured_site(site, model).pair
+    """Tune a rule in the world of a site's model, and return it as a chooser.  Raises as `fit_site_world`."""
+    scenario, profile = fit_site_world(site, model).pair
     return format_tuned(TUNED[name](scenario, profile, build_catalogue_costs(scenario, profile)))

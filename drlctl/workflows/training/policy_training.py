@@ -92,7 +92,7 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     return sorted(results, key=lambda trained: trained.seed)
 
 
-def seeds_table(results: Sequence[Trained]) -> Grid:
+def tabulate_seeds(results: Sequence[Trained]) -> Grid:
     """A row for each seed, and the best one emphasised."""
     costs = [trained.scores["learned"] for trained in results]
     rows = [
@@ -115,7 +115,7 @@ def has_result(out: Path) -> bool:
     return any((folder / name).exists() for folder in (out, *out.glob("seed-*")) for name in (BUNDLE_NAME, RUN_NAME))
 
 
-def free_folder(out: Path) -> Path:
+def find_free_folder(out: Path) -> Path:
     """The folder, or the first of FOLDER-2, FOLDER-3, ... if it has a result."""
     number = 1
     folder = out

@@ -14,7 +14,7 @@ from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.workflows.training.measured_site import MeasuredSite
 
@@ -47,11 +47,11 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         in_use = rule
     policies = BundlePolicy(offered), in_use
     decisions = tuple(dict.fromkeys(decision for policy in policies for decision in policy.decisions))
-    num_episodes = scenario.episodes_like(NUM_EPISODES_SLOW if event_driven_features(scenario) else NUM_EPISODES)
+    num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
     is_dearer = False
-    for name, world in {"in the recorded world": recorded, "with other links and loads": recorded.varied()}.items():
-        new, old = map(world.costs_of, policies)
+    for name, world in {"in the recorded world": recorded, "with other links and loads": recorded.make_varied()}.items():
+        new, old = map(world.evaluate_policy, policies)
         note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
         is_dearer |= is_clearly_less(old, new)
     if is_dearer and trained.manifest.tau_network is not None and not chooser:

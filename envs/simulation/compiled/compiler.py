@@ -30,9 +30,9 @@ MODULES = (
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
 """numba's options. Without reference counting and division checks, the loop compiles and runs several times as fast."""
 SPECIAL: dict[object, dict[str, Any]] = {
-    loop.world_of: {"inline": "always"},
-    hops.rates_of: {"_nrt": True},
-    hops.transfers_of: {"_nrt": True},
+    loop.get_world: {"inline": "always"},
+    hops.get_rates: {"_nrt": True},
+    hops.get_transfers: {"_nrt": True},
 }
 """Functions that need other options, because they return a tuple with a record, or a part of an array."""
 
@@ -46,7 +46,7 @@ class CompiledLoop(NamedTuple):
 
 
 @cache
-def compiled_loop() -> CompiledLoop:
+def compile_loop() -> CompiledLoop:
     """The entry points of the event loop. Each is compiled or loaded at its first call. Raises ImportError without numba."""
     from numba.extending import register_jitable
 
@@ -56,7 +56,7 @@ def compiled_loop() -> CompiledLoop:
                 register_jitable(no_cfunc_wrapper=True, **OPTIONS | {"forceinline": module is not accounts} | SPECIAL.get(function, {}))(
                     function
                 )
-    digest = _digest()
+    digest = _hash_sources()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 
 
@@ -73,7 +73,7 @@ def _compile(function: FunctionType, digest: str) -> Any:
         return numba.njit(**OPTIONS)(named)
 
 
-def _digest() -> str:
+def _hash_sources() -> str:
     """A short hash of this file, of the code of MODULES, and of the numbers that they import."""
     digest = hashlib.sha256(Path(__file__).read_bytes())
     for module in MODULES:

@@ -20,10 +20,10 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts, routes
-from drlctl.runtime.energy.radio import LONGEST_IDLE_S, waking
+from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
 from drlctl.runtime.node.device import hedging
 from drlctl.runtime.node.device.routes import SAFETY
-from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.admission import compute_max_wait_s
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
@@ -39,7 +39,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     decay = math.exp((device.arrived_at_s - env.now_s) / ARRIVAL_SMOOTHING_S)
     device.arrivals_per_s = device.arrivals_per_s * decay + 1 / ARRIVAL_SMOOTHING_S
     device.arrived_at_s = env.now_s
-    request = _new_request(world, node)
+    request = _allocate_request(world, node)
     request.arrival_s = env.now_s
     request.expires_at_s[DEVICE] = request.arrival_s + constants.deadline_s
     request.more_bytes = more_bytes
@@ -53,7 +53,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     return request
 
 
-def _new_request(world: World, node: int) -> SimulatedRequest:
+def _allocate_request(world: World, node: int) -> SimulatedRequest:
     env = world.env
     place = env.first_free
     if place == NO_REQUEST:
@@ -79,7 +79,7 @@ def _new_request(world: World, node: int) -> SimulatedRequest:
 
 def _add_open(world: World, device: DeviceState, request: SimulatedRequest) -> None:
     if device.num_open:
-        _open_before(world, device, NO_REQUEST).following = request.place
+        _find_open_before(world, device, NO_REQUEST).following = request.place
     else:
         device.first_open = request.place
     device.num_open += 1
@@ -93,13 +93,13 @@ def remove_open(world: World, request: SimulatedRequest) -> None:
     if device.first_open == request.place:
         device.first_open = request.following
     else:
-        _open_before(world, device, request.place).following = request.following
+        _find_open_before(world, device, request.place).following = request.following
     request.is_open = False
     device.num_open -= 1
     world.env.num_open -= 1
 
 
-def _open_before(world: World, device: DeviceState, place: int) -> SimulatedRequest:
+def _find_open_before(world: World, device: DeviceState, place: int) -> SimulatedRequest:
     before = device.first_open
     while world.requests[before].following != place:
         before = world.requests[before].following
@@ -115,12 +115,14 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
     uplink = world.hops[request.hops[UPLINK]]
     if demand.top > DEVICE and world.nodes[node].num_hops > 1:
         usual = world.devices[node].router.usual
-        routes.note_request(usual, hops.bytes_of(request, DEVICE), request.edge_s, hops.bytes_of(request, EDGE), demand.work_s[CLOUD])
+        routes.note_request(
+            usual, hops.get_sent_bytes(request, DEVICE), request.edge_s, hops.get_sent_bytes(request, EDGE), demand.work_s[CLOUD]
+        )
     if demand.top > DEVICE:
-        heartbeat.confirm_within(uplink.heartbeat, uplink.estimate, spare_s(world, request) / SAFETY, world.env.now_s)
+        heartbeat.confirm_within(uplink.heartbeat, uplink.estimate, compute_spare_s(world, request) / SAFETY, world.env.now_s)
     is_late = demand.top > DEVICE and not demand.is_unsure and _is_late_above(world, request)
     request.is_decided = True
-    due_at_s = request.expires_at_s[DEVICE] - (0.0 if demand.is_unsure else hops.remainder_s(world, DEVICE, request))
+    due_at_s = request.expires_at_s[DEVICE] - (0.0 if demand.is_unsure else hops.estimate_remainder_s(world, DEVICE, request))
     if is_late:
         _on_refusal(world, request)
     elif demand.has_job[DEVICE] and not workers.offer_job(world, node, request.place, demand.work_s[DEVICE], due_at_s):
@@ -129,20 +131,23 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
         on_computed(world, request)
 
 
-def spare_s(world: World, request: SimulatedRequest) -> float:
+def compute_spare_s(world: World, request: SimulatedRequest) -> float:
     """The time that would be left if the device computed the whole network now."""
     env = world.env
     return (
-        request.expires_at_s[DEVICE] - env.now_s - env.constants.device_only_s * _time_factor(world, request) - _backlog_s(world, request)
+        request.expires_at_s[DEVICE]
+        - env.now_s
+        - env.constants.device_only_s * _get_time_factor(world, request)
+        - _get_backlog_s(world, request)
     )
 
 
-def _time_factor(world: World, request: SimulatedRequest) -> float:
+def _get_time_factor(world: World, request: SimulatedRequest) -> float:
     return world.nodes[request.nodes[DEVICE]].time_factor
 
 
-def _backlog_s(world: World, request: SimulatedRequest) -> float:
-    return workers.backlog_s(world.nodes[request.nodes[DEVICE]], world.env.now_s)
+def _get_backlog_s(world: World, request: SimulatedRequest) -> float:
+    return workers.compute_backlog_s(world.nodes[request.nodes[DEVICE]], world.env.now_s)
 
 
 def follows_decision(request: SimulatedRequest) -> bool:
@@ -180,16 +185,16 @@ def _is_late_above(world: World, request: SimulatedRequest) -> bool:
             cloud_s += other.demand.work_s[CLOUD] / world.nodes[other.nodes[CLOUD]].cores
         place = other.following
     work_s = request.demand.work_s
-    needed_s = work_s[DEVICE] + hops.remainder_s(world, DEVICE, request)
+    needed_s = work_s[DEVICE] + hops.estimate_remainder_s(world, DEVICE, request)
     slack_s = request.expires_at_s[DEVICE] - now_s - needed_s
-    lag_s = link_estimate.lag_s(world.hops[request.hops[UPLINK]].estimate, max(0.0, slack_s), now_s)
+    lag_s = link_estimate.estimate_lag_s(world.hops[request.hops[UPLINK]].estimate, max(0.0, slack_s), now_s)
     backlogs_s = expect_backlogs(world, request.hops[UPLINK], request)
     wait_s = 0.0
     if work_s[EDGE]:
         wait_s = max(wait_s, min(backlogs_s[0], edge_s) - (needed_s - work_s[EDGE] - work_s[CLOUD]) - lag_s)
     if work_s[CLOUD]:
         wait_s = max(wait_s, min(backlogs_s[1], cloud_s) - (needed_s - work_s[CLOUD]) - lag_s)
-    return wait_s > longest_wait_s(slack_s - lag_s)
+    return wait_s > compute_max_wait_s(slack_s - lag_s)
 
 
 def on_computed(world: World, request: SimulatedRequest) -> None:
@@ -213,8 +218,8 @@ def _on_refusal(world: World, request: SimulatedRequest) -> None:
 
 
 def _has_time(world: World, request: SimulatedRequest) -> bool:
-    backup_s = world.backups_s[-1] * _time_factor(world, request)
-    return hedging.may_begin(_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - world.env.now_s)
+    backup_s = world.backups_s[-1] * _get_time_factor(world, request)
+    return hedging.may_begin(_get_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - world.env.now_s)
 
 
 def _on_sent(world: World, request: SimulatedRequest) -> None:
@@ -224,20 +229,20 @@ def _on_sent(world: World, request: SimulatedRequest) -> None:
     node = request.nodes[DEVICE]
     device = world.devices[node]
     uplink = world.hops[request.hops[UPLINK]]
-    num_bytes = hops.bytes_of(request, DEVICE)
+    num_bytes = hops.get_sent_bytes(request, DEVICE)
     sending_s = num_bytes / uplink.estimate.rate_bytes_per_s
     request.was_sent = True
     request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s + transmit(env, device, sending_s)
     if request.demand.is_unsure:
         request.hedge_at_s = max(env.now_s, request.expires_at_s[DEVICE] - hedging.ANSWERING_S)
     elif constants.hedge:
-        wait_s = link_estimate.until_sent_s(uplink.estimate, hops.transfers_of(world, request.hops[UPLINK]), env.now_s)
+        wait_s = link_estimate.estimate_until_sent_s(uplink.estimate, hops.get_transfers(world, request.hops[UPLINK]), env.now_s)
         edge_s, cloud_s = expect_backlogs(world, request.hops[UPLINK], request)
         wait_s += edge_s * request.demand.has_stages[EDGE] + cloud_s * request.demand.has_stages[CLOUD]
-        wait_s += link_estimate.recent_answer_s(uplink.estimate, env.now_s)
-        expected_at_s = env.now_s + wait_s + hops.time_above_s(uplink, DEVICE, request)
-        request.hedge_at_s = hedging.hedge_at_s(
-            expected_at_s, world.backups_s[-1] * _time_factor(world, request), request.expires_at_s[DEVICE]
+        wait_s += link_estimate.get_recent_answer_s(uplink.estimate, env.now_s)
+        expected_at_s = env.now_s + wait_s + hops.estimate_above_s(uplink, DEVICE, request)
+        request.hedge_at_s = hedging.choose_hedge_at_s(
+            expected_at_s, world.backups_s[-1] * _get_time_factor(world, request), request.expires_at_s[DEVICE]
         )
     device.next_hedge_at_s = min(device.next_hedge_at_s, request.hedge_at_s)
 
@@ -267,8 +272,10 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
         return
     env = world.env
     constants = env.constants
-    factor = _time_factor(world, request)
-    index = hedging.choose_backup(world.backups_s, _backlog_s(world, request) / factor, (request.expires_at_s[DEVICE] - env.now_s) / factor)
+    factor = _get_time_factor(world, request)
+    index = hedging.choose_backup(
+        world.backups_s, _get_backlog_s(world, request) / factor, (request.expires_at_s[DEVICE] - env.now_s) / factor
+    )
     request.backup_path = constants.first_backup + index
     work_s = factor * (world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes)
     if workers.offer_job(world, request.nodes[DEVICE], request.place, work_s, request.expires_at_s[DEVICE]):
@@ -312,7 +319,7 @@ def end(world: World, request: SimulatedRequest, is_answered: bool) -> None:
     """End a request and record its outcome. A computation that is still running is charged up to now."""
     env = world.env
     node = request.nodes[DEVICE]
-    request.busy_s += workers.running_s(world, node, request.place)
+    request.busy_s += workers.measure_running_s(world, node, request.place)
     request.joules += env.constants.computing_watts * request.busy_s
     request.is_held[UPLINK] = False
     request.is_answered = is_answered
@@ -347,7 +354,7 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
     if not env.constants.radio_has_memory:
         return 0.0
     start_s = max(env.now_s, device.radio_free_at_s)
-    promotion_s, joules = waking(env.constants.radio, min(start_s - device.radio_free_at_s, LONGEST_IDLE_S))
+    promotion_s, joules = compute_wake_cost(env.constants.radio, min(start_s - device.radio_free_at_s, LONGEST_IDLE_S))
     device.radio_free_at_s = start_s + promotion_s + duration_s
     return float(joules)
 
@@ -364,7 +371,7 @@ def set_rest(world: World, node: int) -> None:
         rest_s = math.inf
     elif not env.steps.has_begun:
         rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
-    for hop in hops.of_node(world, node):
+    for hop in hops.list_node_hops(world, node):
         uplink = world.hops[hop]
         if heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s) and uplink.heartbeat.is_reachable:
             uplink.pong_at_s = uplink.queue_at_s = env.now_s

@@ -7,10 +7,10 @@ from functools import partial
 
 import numpy as np
 
-from drlctl.envs.objective import OwnPrice, price_terms, sum_of
+from drlctl.envs.objective import OwnPrice, price_terms, sum_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.compiled import loop
-from drlctl.envs.simulation.compiled.compiler import compiled_loop
+from drlctl.envs.simulation.compiled.compiler import compile_loop
 from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.observation import CONTENTION, MACHINES, MAY_SEND, OF_JOB, PRICES, SIZE
@@ -26,8 +26,8 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     Turn,
     Worlds,
-    dtype_of,
-    records,
+    make_dtype,
+    pack_records,
 )
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec
@@ -51,18 +51,18 @@ class EpisodeBatch:
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
         self._forever = np.full(num_envs, np.inf)
         self._nobody = np.zeros(num_envs, np.int64)
-        self._ended = np.empty(0, dtype_of(EndedRequest))
+        self._ended = np.empty(0, make_dtype(EndedRequest))
         topology = setup.scenario.topology
         num_nodes = topology.num_devices + topology.num_edges + 1
         num_hops = len(setup.connections)
-        self._timers = np.repeat(records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
+        self._timers = np.repeat(pack_records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
         self._forks: Worlds | None = None
         self.worlds = Worlds(
             **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),
-            requests=np.zeros((num_envs, FIRST_SIZE), dtype_of(SimulatedRequest)),
-            events=np.zeros((num_envs, FIRST_SIZE), dtype_of(ScheduledEvent)),
-            jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), dtype_of(QueuedJob)),
-            transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), dtype_of(NumberedTransfer)),
+            requests=np.zeros((num_envs, FIRST_SIZE), make_dtype(SimulatedRequest)),
+            events=np.zeros((num_envs, FIRST_SIZE), make_dtype(ScheduledEvent)),
+            jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), make_dtype(QueuedJob)),
+            transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), make_dtype(NumberedTransfer)),
             rates=np.empty(0),
             background_s=np.empty(0),
             backups_s=setup.backups_s,
@@ -81,17 +81,17 @@ class EpisodeBatch:
         first = self._nobody
         self.worlds = self.worlds._replace(
             envs=pool.envs[links],
-            devices=_rows(pool.devices[None], first),
-            nodes=_rows(pool.nodes[None], first),
-            hops=_rows(pool.hops, links),
-            timers=_rows(self._timers[None], first),
+            devices=_take_rows(pool.devices[None], first),
+            nodes=_take_rows(pool.nodes[None], first),
+            hops=_take_rows(pool.hops, links),
+            timers=_take_rows(self._timers[None], first),
             rates=pool.rates,
             background_s=pool.background_s,
         )
         self.worlds.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:
             self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
-        compiled_loop().start_all(self.worlds, self.job is not None)
+        compile_loop().start_all(self.worlds, self.job is not None)
         self._advance(self._nobody)
 
     @property
@@ -136,35 +136,35 @@ class EpisodeBatch:
         setup = self.setup
         if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
-        exit_paths = setup.answers.exit_paths(actions, self._examples[self.index])
+        exit_paths = setup.answers.find_exit_paths(actions, self._examples[self.index])
         self.index += 1
-        return self._priced(self._advance(exit_paths))
+        return self._price_ended(self._advance(exit_paths))
 
-    def pending_cost(self) -> np.ndarray:
+    def compute_pending_cost(self) -> np.ndarray:
         """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
         worlds = self.worlds
         forks = self._forks
         if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in STATE):
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
-        compiled_loop().fork_all(worlds, forks)
-        ended = self._priced(self._run(forks, self._turn(self.num_requests, self._nobody))[1])
+        compile_loop().fork_all(worlds, forks)
+        ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._nobody))[1])
         return np.bincount(ended.env, ended.cost, self.num_envs)
 
     def copy(self) -> EpisodeBatch:
         """Environments in the same state, which go on by themselves.  They must have no training job."""
         assert self.job is None, "the rounds of a job are not copied"
         other = copy.copy(self)
-        other.worlds = self.worlds._replace(**{name: _copied(getattr(self.worlds, name)) for name in STATE})
+        other.worlds = self.worlds._replace(**{name: _copy_records(getattr(self.worlds, name)) for name in STATE})
         return other
 
     def _advance(self, exit_paths: np.ndarray) -> np.ndarray:
-        turn = self._turn(self.index, exit_paths)
+        turn = self._make_turn(self.index, exit_paths)
         self._observed = turn.observed
         self.worlds, ended = self._run(self.worlds, turn)
         return ended
 
-    def _turn(self, index: int, exit_paths: np.ndarray) -> Turn:
+    def _make_turn(self, index: int, exit_paths: np.ndarray) -> Turn:
         """The input of the loop's next run, which lasts until request `index` arrives.  After the last request, until all have ended."""
         arriving = self._forever, self._nobody, self._nobody
         if index < self.num_requests:
@@ -177,22 +177,22 @@ class EpisodeBatch:
         while True:
             if len(self._ended) < worlds.requests.size:
                 self._ended = np.resize(self._ended.view(np.uint8), worlds.requests.size * self._ended.itemsize).view(self._ended.dtype)
-            reasons, num_ended = compiled_loop().advance_all(worlds, turn, self._ended, num_ended)
+            reasons, num_ended = compile_loop().advance_all(worlds, turn, self._ended, num_ended)
             if not reasons:
-                return worlds, _copied(self._ended[:num_ended])
+                return worlds, _copy_records(self._ended[:num_ended])
             # a ring keeps all its entries in place if it is repeated
             names = [name for reason, name in _GROWN.items() if reasons & reason]
-            worlds = worlds._replace(**{name: _doubled(getattr(worlds, name)) for name in names})
+            worlds = worlds._replace(**{name: _double(getattr(worlds, name)) for name in names})
             if reasons & loop.AGGREGATED and self.job is not None:
                 self.job.begin_next(worlds.envs)
 
-    def _priced(self, ended: np.ndarray) -> EndedBatch:
+    def _price_ended(self, ended: np.ndarray) -> EndedBatch:
         quantities = EndedQuantities(self.setup, ended)
         terms = self._price(quantities)
         return EndedBatch(
             env=ended["env"],
             request=ended["id"],
-            cost=sum_of(terms, quantities),
+            cost=sum_terms(terms, quantities),
             terms=terms,
             latency_s=ended["duration_s"],
             answered=ended["is_answered"],
@@ -200,16 +200,16 @@ class EpisodeBatch:
         )
 
 
-def _copied(array: np.ndarray) -> np.ndarray:
-    """Copy a record array as bytes, because numpy copies records field by field.  `_rows` and `_doubled` do so too."""
+def _copy_records(array: np.ndarray) -> np.ndarray:
+    """Copy a record array as bytes, because numpy copies records field by field.  `_take_rows` and `_double` do so too."""
     return array.view(np.uint8).copy().view(array.dtype)
 
 
-def _rows(array: np.ndarray, rows: np.ndarray) -> np.ndarray:
+def _take_rows(array: np.ndarray, rows: np.ndarray) -> np.ndarray:
     return array.view(np.uint8)[rows].view(array.dtype)
 
 
-def _doubled(array: np.ndarray) -> np.ndarray:
+def _double(array: np.ndarray) -> np.ndarray:
     return np.concatenate([array.view(np.uint8)] * 2, axis=-1).view(array.dtype)
 
 

@@ -21,18 +21,18 @@ from drlctl.envs.simulation.compiled.state import (
     Hop,
     LocalSteps,
     NodeWorkers,
-    records,
+    pack_records,
 )
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.envs.simulation.start import first_pings_s, time_zero_s
-from drlctl.envs.simulation.variation import episode_scenario
+from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s
+from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import draw_all_requests, draw_background
 from drlctl.runtime.accounts import Accounts, set_goals
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.node.emulation import line_of
+from drlctl.runtime.node.emulation import make_line
 from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
-from drlctl.runtime.routes import new_router
+from drlctl.runtime.routes import make_router
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S
@@ -49,10 +49,10 @@ class Pool:
         self._num_rates = 0
         topology = setup.scenario.topology
         num_devices = topology.num_devices
-        numbers = {name: number for number, name in enumerate(name for tier in TIERS for name in topology.names(tier))}
+        numbers = {name: number for number, name in enumerate(name for tier in TIERS for name in topology.list_names(tier))}
         self._ends = np.array([(numbers[lower], numbers[upper]) for lower, upper in setup.connections]).T
         """[2, hops] the lower and the upper node."""
-        episodes = [(episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
+        episodes = [(draw_episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
         drawn = [draw_all_requests(each.workload, seed, setup.answers.num_examples, num_devices) for each, seed in episodes]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
         self.order = arrival_s.argsort(axis=1, kind="stable")
@@ -70,52 +70,55 @@ class Pool:
         self.first_background = np.cumsum([0, *map(len, jobs[:-1])])
         """[P] index of each episode's first background request in `background_s`."""
         self._rates_per_trace = math.ceil((arrival_s.max() + 2 * setup.constants.deadline_s) / GRID_S) + 1
-        self.hops = np.stack([self._hops(*episode) for episode in episodes])
+        self.hops = np.stack([self._build_hops(*episode) for episode in episodes])
         """[P, hops] the initial Hop records."""
         self.rates = np.concatenate(self._rates)
         unused = LocalSteps(down=Direction(Line(), RateTrace(), 0, 0))
-        self.envs = records([Environment(setup.constants, time_zero_s(each.topology), unused) for each, _ in episodes])
+        self.envs = pack_records([Environment(setup.constants, compute_time_zero_s(each.topology), unused) for each, _ in episodes])
         """[P] the initial Environment records."""
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
-        routers = (new_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.names("device"))
+        routers = (make_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.list_names("device"))
         balance = set_goals(Accounts(), setup.scenario.episode_goals)
-        self.devices = records([DeviceState(router, balance) for router in routers])
+        self.devices = pack_records([DeviceState(router, balance) for router in routers])
         """[D] the initial DeviceState records."""
-        self.nodes = records(_nodes(setup, self._ends[0]))
+        self.nodes = pack_records(_build_nodes(setup, self._ends[0]))
         self.other_clients = [
-            OtherClients(each.topology, setup.job.num_clients, seed, time_zero_s(each.topology))
+            OtherClients(each.topology, setup.job.num_clients, seed, compute_time_zero_s(each.topology))
             for each, seed in episodes
             if setup.job is not None
         ]
         """[P] the training job's other clients in each episode; empty without a job."""
 
-    def _hops(self, scenario: Scenario, seed: int) -> np.ndarray:
+    def _build_hops(self, scenario: Scenario, seed: int) -> np.ndarray:
         topology = scenario.topology
         overheads = self._setup.profile.overheads
         connections = self._setup.connections
-        zero_s = time_zero_s(topology)
-        edges = topology.names("edge")
-        links = [topology.wan_of(lower) if lower in edges else topology.uplink_of(lower, upper) for lower, upper in connections]
+        zero_s = compute_time_zero_s(topology)
+        edges = topology.list_names("edge")
+        links = [topology.get_wan(lower) if lower in edges else topology.get_uplink(lower, upper) for lower, upper in connections]
         by_link = {link.name: index for index, link in reversed(list(enumerate(links)))}
         kinds = [("wan" if lower in edges else "uplink", link.config) for (lower, _), link in zip(connections, links, strict=True)]
         rows = {kind: row for row, kind in enumerate(dict.fromkeys(kinds))}
         heartbeat = Heartbeat(topology.telemetry_period_s, topology.silence_s)
-        downs = [(self._direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]
-        hops = records(
-            [Hop(0, 0, 0, 0, down, down, both_s / 2, heartbeat, _no_jobs(topology), _no_jobs(topology)) for down, both_s in downs]
+        downs = [(self._draw_direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]
+        hops = pack_records(
+            [
+                Hop(0, 0, 0, 0, down, down, both_s / 2, heartbeat, _make_recent_jobs(topology), _make_recent_jobs(topology))
+                for down, both_s in downs
+            ]
         )
         hops = hops[[rows[kind] for kind in kinds]]
         hops["lower"], hops["upper"] = self._ends
         hops["link"] = [by_link[link.name] for link in links]
         firsts: dict[tuple[str, str], int] = {}
         hops["owner"] = [firsts.setdefault((connections[index][0], link.name), index) for index, link in enumerate(links)]
-        ups = [self._direction(links[index].config, seed, name, "up", zero_s) for name, index in by_link.items()]
-        hops["up"][list(by_link.values())] = records(ups)
-        first_s, edges_s, *others_s = first_pings_s(topology, seed)
+        ups = [self._draw_direction(links[index].config, seed, name, "up", zero_s) for name, index in by_link.items()]
+        hops["up"][list(by_link.values())] = pack_records(ups)
+        first_s, edges_s, *others_s = draw_first_pings_s(topology, seed)
         hops["heartbeat"]["next_ping_at_s"] = np.array([first_s, *others_s, *[edges_s] * topology.num_edges])[hops["lower"]]
         return hops
 
-    def _direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
+    def _draw_direction(self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float) -> Direction:
         """Draw one direction of a link.  It keeps only the rates that an episode can reach, because a fleet has thousands of traces."""
         trace, rates = draw_rates(link.rate if direction == "up" else link.down_rate, seed, name, direction, zero_s)
         if len(rates) > self._rates_per_trace:
@@ -123,23 +126,23 @@ class Pool:
             trace.total_bytes = float(rates.sum()) * GRID_S
         self._rates.append(rates)
         self._num_rates += len(rates)
-        return Direction(line_of(link), trace, self._num_rates - len(rates), len(rates))
+        return Direction(make_line(link), trace, self._num_rates - len(rates), len(rates))
 
 
-def _no_jobs(topology: Topology) -> RecentJobs:
+def _make_recent_jobs(topology: Topology) -> RecentJobs:
     return RecentJobs(MEMORY_PERIODS * topology.telemetry_period_s)
 
 
-def _nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
+def _build_nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
     """The initial workers of all nodes, tier by tier. `lower`: the lower node of each hop."""
     topology = setup.scenario.topology
     nodes: list[NodeWorkers] = []
     for level, tier in enumerate(TIERS):
-        for name in topology.names(tier):
+        for name in topology.list_names(tier):
             first, last = np.searchsorted(lower, [len(nodes), len(nodes) + 1]).tolist()
-            factor = topology.group(tier, name).time_factor
-            cores = setup.profile.cores(topology, tier, name)
+            factor = topology.get_group(tier, name).time_factor
+            cores = setup.profile.find_cores(topology, tier, name)
             max_waiting = topology.tier(tier).max_waiting
-            counts = _no_jobs(topology), NodeCount(WINDOW_PERIODS * topology.telemetry_period_s)
+            counts = _make_recent_jobs(topology), NodeCount(WINDOW_PERIODS * topology.telemetry_period_s)
             nodes.append(NodeWorkers(level, first, last - first, factor, cores.number, cores.speedup, max_waiting, *counts))
     return nodes

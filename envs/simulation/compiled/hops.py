@@ -23,34 +23,34 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts
-from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.admission import compute_max_wait_s
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
-from drlctl.runtime.routes import least_answer_s
+from drlctl.runtime.routes import estimate_min_answer_s
 from drlctl.runtime.transport import tcp_model
 
 
-def rates_of(world: World, direction: Direction) -> Sequence[float]:
+def get_rates(world: World, direction: Direction) -> Sequence[float]:
     """The rates of one direction of a hop."""
     return world.rates[direction.first_rate : direction.first_rate + direction.num_rates]
 
 
-def way_up(world: World, index: int) -> Direction:
+def get_way_up(world: World, index: int) -> Direction:
     """The upward direction of a hop's link, which other hops may share."""
     return world.hops[world.hops[index].link].up
 
 
-def transfers_of(world: World, index: int) -> Sequence[NumberedTransfer]:
+def get_transfers(world: World, index: int) -> Sequence[NumberedTransfer]:
     """The payloads of a hop's lower node on its link that are not acknowledged."""
     owner = world.hops[index].owner
     return world.transfers[owner][: world.hops[owner].num_transfers]
 
 
-def payload_arrives_at_s(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
+def queue_payload(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
     """Queue a payload, and return when it arrives."""
     period_s = world.hops[0].heartbeat.period_s
     number = world.requests[request].number if request != NO_REQUEST else -1
-    return tcp_model.send_payload(direction.line, direction.trace, rates_of(world, direction), float(num_bytes), number, period_s, at_s)
+    return tcp_model.send_payload(direction.line, direction.trace, get_rates(world, direction), float(num_bytes), number, period_s, at_s)
 
 
 # ---------------------------------------------------------------- up
@@ -62,7 +62,7 @@ def expect_ack(world: World, index: int, num_bytes: int) -> int:
     hop = world.hops[index]
     owner = world.hops[hop.owner]
     transfer = world.transfers[hop.owner][owner.num_transfers]
-    transfer.due_at_s = now_s + link_estimate.until_acknowledged_s(hop.estimate, transfers_of(world, index), num_bytes, now_s)
+    transfer.due_at_s = now_s + link_estimate.estimate_until_ack_s(hop.estimate, get_transfers(world, index), num_bytes, now_s)
     transfer.num_bytes = num_bytes
     transfer.sent_at_s = now_s
     transfer.number = owner.num_sent
@@ -78,7 +78,7 @@ def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -
     hop = world.hops[index]
     number = expect_ack(world, index, num_bytes)
     charge_traffic(world, index, accounts.estimate_traffic(num_bytes))
-    at_s = payload_arrives_at_s(world, way_up(world, index), num_bytes, request, world.env.now_s + hop.overhead_s)
+    at_s = queue_payload(world, get_way_up(world, index), num_bytes, request, world.env.now_s + hop.overhead_s)
     event = schedule(world, kind, index, request, at_s)
     event.transfer = number
     return event
@@ -100,25 +100,27 @@ def update_accounts(world: World, node: int) -> accounts.Accounts:
     return device.balance
 
 
-def bytes_of(request: SimulatedRequest, tier: int) -> int:
+def get_sent_bytes(request: SimulatedRequest, tier: int) -> int:
     """Size of the work that a tier sends up."""
     return int(request.demand.sent_bytes[tier] + 0.5)
 
 
-def time_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
+def estimate_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
     """Least seconds from when a tier has sent a request up until its answer is back."""
     work_s = request.demand.work_s
     if request.demand.top > tier + 1:
-        return least_answer_s(hop.estimate.delay_s, work_s[tier + 1], hop.above.wan_delay_s, work_s[tier + 2])
-    return least_answer_s(hop.estimate.delay_s, work_s[tier + 1], 0.0, 0.0)
+        return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], hop.above.wan_delay_s, work_s[tier + 2])
+    return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], 0.0, 0.0)
 
 
-def remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
+def estimate_remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
     """Least seconds that a request needs after its stages on a tier."""
     if request.demand.top == tier:
         return 0.0
     hop = world.hops[request.hops[tier]]
-    return link_estimate.least_sending_s(hop.estimate, bytes_of(request, tier), world.env.now_s) + time_above_s(hop, tier, request)
+    return link_estimate.estimate_sending_s(hop.estimate, get_sent_bytes(request, tier), world.env.now_s) + estimate_above_s(
+        hop, tier, request
+    )
 
 
 def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
@@ -126,16 +128,16 @@ def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
     now_s = world.env.now_s
     index = request.hops[tier]
     estimate = world.hops[index].estimate
-    transfers = transfers_of(world, index)
+    transfers = get_transfers(world, index)
     expires_at_s = request.expires_at_s[tier]
-    slack_s = expires_at_s - now_s - remainder_s(world, tier, request)
-    wait_s = link_estimate.until_sent_s(estimate, transfers, now_s)
+    slack_s = expires_at_s - now_s - estimate_remainder_s(world, tier, request)
+    wait_s = link_estimate.estimate_until_sent_s(estimate, transfers, now_s)
     if tier == EDGE:
-        contention.add_job(world.hops[index].jobs, wait_s + bytes_of(request, tier) / estimate.rate_bytes_per_s, now_s)
-    if wait_s > longest_wait_s(slack_s):
+        contention.add_job(world.hops[index].jobs, wait_s + get_sent_bytes(request, tier) / estimate.rate_bytes_per_s, now_s)
+    if wait_s > compute_max_wait_s(slack_s):
         return False
-    budget_s = link_estimate.budget_s(estimate, transfers, bytes_of(request, tier), expires_at_s, now_s)
-    send_up(world, index, WORK, request.place, bytes_of(request, tier)).time_s = budget_s
+    budget_s = link_estimate.compute_budget_s(estimate, transfers, get_sent_bytes(request, tier), expires_at_s, now_s)
+    send_up(world, index, WORK, request.place, get_sent_bytes(request, tier)).time_s = budget_s
     request.is_held[tier] = True
     return True
 
@@ -151,8 +153,8 @@ def is_lost(world: World, index: int) -> bool:
     hop = world.hops[index]
     beat = hop.heartbeat
     is_waiting = beat.is_reachable and (world.hops[hop.owner].num_transfers > 0 or beat.rest_s == 0)
-    up = way_up(world, index)
-    if is_waiting and tcp_model.is_moving(up.line, up.trace, rates_of(world, up), beat.timeout_s, now_s):
+    up = get_way_up(world, index)
+    if is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(world, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
     if not heartbeat.is_silent(beat, now_s):
         return False
@@ -168,8 +170,8 @@ def ping(world: World, index: int) -> int:
     num_sent = 0
     if now_s >= beat.next_ping_at_s:
         heartbeat.on_ping(beat, hop.estimate, now_s)
-        up = way_up(world, index)
-        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(up.line, up.trace, rates_of(world, up), now_s))
+        up = get_way_up(world, index)
+        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(up.line, up.trace, get_rates(world, up), now_s))
         event.time_s = now_s
         event.was_alone = not world.hops[hop.owner].num_transfers
         charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
@@ -193,17 +195,17 @@ def _forget_transfers(world: World, index: int) -> None:
     world.hops[owner].num_transfers = num_kept
 
 
-def of_node(world: World, node: int) -> range:
+def list_node_hops(world: World, node: int) -> range:
     """The hops from a node upwards."""
     return range(world.nodes[node].first_hop, world.nodes[node].first_hop + world.nodes[node].num_hops)
 
 
 def restart(world: World, node: int) -> None:
     """The episode starts: a node's links are empty, and their rates are measured again."""
-    for index in of_node(world, node):
-        _clear(way_up(world, index).line)
+    for index in list_node_hops(world, node):
+        _clear(get_way_up(world, index).line)
         _clear(world.hops[index].down.line)
-    for index in of_node(world, node):
+    for index in list_node_hops(world, node):
         hop = world.hops[index]
         link_estimate.forget_rate(hop.estimate)
         _forget_transfers(world, index)
@@ -224,13 +226,13 @@ def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEve
     env = world.env
     hop = world.hops[index]
     if kind == RESULT:
-        at_s = payload_arrives_at_s(world, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
+        at_s = queue_payload(world, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
     else:
         at_s = tcp_model.send_past_queue(hop.down.line, hop.down.trace, env.now_s)
     return schedule(world, kind, index, request, at_s)
 
 
-def heard(hop: Hop, at_s: float) -> None:
+def note_message(hop: Hop, at_s: float) -> None:
     """Note that a message has arrived from the hop's upper node, which shows that it is alive."""
     if not hop.heartbeat.is_reachable and hop.pong_at_s > 0:
         hop.pings_from_s = at_s
@@ -249,7 +251,7 @@ def on_ack(world: World, index: int, number: int) -> None:
             owner.num_transfers -= 1
             for later in range(place, owner.num_transfers):
                 transfers[later] = transfers[later + 1]
-            for other in of_node(world, hop.lower):
+            for other in list_node_hops(world, hop.lower):
                 if other != index and world.hops[other].owner == hop.owner:
                     link_estimate.share_rate(hop.estimate, world.hops[other].estimate)
             return
@@ -291,6 +293,6 @@ def _copy_above(source: AboveReport, target: AboveReport) -> None:
     target.wan_answer_s = source.wan_answer_s
 
 
-def report_age_s(hop: Hop, received_at_s: float, at_s: float) -> float:
+def compute_report_age_s(hop: Hop, received_at_s: float, at_s: float) -> float:
     """The age of a report of the hop's upper node."""
     return at_s - received_at_s + hop.estimate.delay_s

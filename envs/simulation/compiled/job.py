@@ -49,14 +49,14 @@ class JobRun(JobRounds):
 
     def _plan(self, steps: np.ndarray, which: np.ndarray, lands_at_s: np.ndarray) -> None:
         """Set the work of the rounds whose weights arrive at `lands_at_s` [n], and the arrival of the other clients' updates."""
-        steps["work_s"][which] = work_s = self.work_s(which)
+        steps["work_s"][which] = work_s = self.compute_work_s(which)
         sent = zip(which.tolist(), (lands_at_s + work_s).tolist(), strict=True)
-        steps["others_at_s"][which] = [self._others[env].last_arrival_s(self.up_bytes, at_s) for env, at_s in sent]
+        steps["others_at_s"][which] = [self._others[env].compute_last_arrival_s(self.up_bytes, at_s) for env, at_s in sent]
 
     def decide(self, taus: np.ndarray, which: np.ndarray, now_s: np.ndarray) -> None:
         """Apply the taus of decisions at `now_s` [N] in the environments `which`.  See `set_tau`."""
         self.set_tau(taus, which)
-        self._job_view.decided(now_s, which)
+        self._job_view.note_decision(now_s, which)
 
     def observe(self, now_s: np.ndarray, left_s: np.ndarray, outstanding_bytes: np.ndarray) -> np.ndarray:
         """The devices' view of the job, with the rows JOB_ROWS, [10, N].  `left_s`: duration of the local steps that are left."""

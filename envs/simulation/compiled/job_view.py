@@ -56,7 +56,7 @@ class JobObserver:
             ]
         )
 
-    def decided(self, now_s: np.ndarray, which: np.ndarray) -> None:
+    def note_decision(self, now_s: np.ndarray, which: np.ndarray) -> None:
         """Record that decisions at `now_s` set a tau, `which` bool [N]."""
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present[_NUM_ROUNDS], self._before[_NUM_ROUNDS])

@@ -31,7 +31,7 @@ def on_steps_done(world: World) -> None:
     if env.now_s <= steps.last_s:
         uplink = world.hops[TRAINER]
         steps.transfer = hops.expect_ack(world, TRAINER, steps.up_bytes)
-        arrives_at_s = hops.payload_arrives_at_s(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
+        arrives_at_s = hops.queue_payload(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
         schedule(world, UPDATE_ACK, TRAINER, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
         schedule(world, AGGREGATION, TRAINER, NO_REQUEST, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
 
@@ -42,5 +42,5 @@ def on_aggregation(world: World) -> None:
     steps = env.steps
     if env.now_s <= steps.last_s:
         steps.is_aggregated = True
-        steps.lands_at_s = hops.payload_arrives_at_s(world, steps.down, steps.down_bytes, NO_REQUEST, env.now_s)
+        steps.lands_at_s = hops.queue_payload(world, steps.down, steps.down_bytes, NO_REQUEST, env.now_s)
         schedule(world, WEIGHTS, TRAINER, NO_REQUEST, steps.lands_at_s)

@@ -41,7 +41,7 @@ _DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
 def start_all(worlds: Worlds, has_job: bool) -> None:
     """Schedule the start of the episodes."""
     for index in range(len(worlds.envs)):
-        _start(world_of(worlds, index), has_job)
+        _start(get_world(worlds, index), has_job)
 
 
 def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple[int, int]:
@@ -53,7 +53,7 @@ def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple
     all_reasons = 0
     for index in range(len(worlds.envs)):
         if worlds.envs[index].num_arrived <= turn.num_decided:
-            reasons, num_ended = _advance(world_of(worlds, index), turn, index, ended, num_ended)
+            reasons, num_ended = _advance(get_world(worlds, index), turn, index, ended, num_ended)
             all_reasons |= reasons
     return all_reasons, num_ended
 
@@ -62,10 +62,10 @@ def fork_all(worlds: Worlds, forks: Worlds) -> None:
     """Copy the state in use into `forks`, whose lists have the same sizes. A fork pauses the job and has only the decided requests."""
     for index in range(len(worlds.envs)):
         forks.envs[index] = worlds.envs[index]
-        _fork(world_of(worlds, index), world_of(forks, index))
+        _fork(get_world(worlds, index), get_world(forks, index))
 
 
-def world_of(worlds: Worlds, index: int) -> World:
+def get_world(worlds: Worlds, index: int) -> World:
     """One of the environments. Pass it on at once: numba inlines this function, and then drops assignments to items of its lists."""
     return World(
         worlds.envs[index],
@@ -139,7 +139,7 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
         demand.has_stages[tier] = mean.has_stages[tier]
         usual_s = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
         demand.work_s[tier] = usual_s * world.nodes[request.nodes[tier]].time_factor
-    request.edge_s = demand.work_s[EDGE] / routing.time_factor(world, request.nodes[EDGE])
+    request.edge_s = demand.work_s[EDGE] / routing.get_time_factor(world, request.nodes[EDGE])
     for hop in range(len(mean.sent_bytes)):
         demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
     if request.is_open:
@@ -214,10 +214,10 @@ def _run(world: World, arrival_s: float) -> int:
     env = world.env
     until_s = env.zero_s + arrival_s
     while until_s < math.inf or env.num_open:
-        reasons = _reasons_to_stop(world)
+        reasons = _find_stop_reasons(world)
         if reasons:
             return reasons
-        what, at_s = _next(world)
+        what, at_s = _find_next(world)
         if at_s > until_s:
             env.now_s = until_s
             if env.num_places == len(world.requests):
@@ -238,7 +238,7 @@ def _run(world: World, arrival_s: float) -> int:
     return 0
 
 
-def _reasons_to_stop(world: World) -> int:
+def _find_stop_reasons(world: World) -> int:
     """The reasons for an early return, as bits; 0 if the loop can go on.
 
     The lists need room for the loss of a node, which may cause an event or a job per request. An edge's requests have an event already.
@@ -253,31 +253,31 @@ def _reasons_to_stop(world: World) -> int:
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
-def _next(world: World) -> tuple[int, float]:
+def _find_next(world: World) -> tuple[int, float]:
     """The kind and the time of the next timer, event or background request."""
     env = world.env
     first = world.timers[1].what, world.timers[1].at_s
     if env.num_events:
-        first = _earlier(first, _EVENT, world.events[1].at_s)
-    return _earlier(first, _BACKGROUND, env.zero_s + world.background_s[env.next_background])
+        first = _pick_earlier(first, _EVENT, world.events[1].at_s)
+    return _pick_earlier(first, _BACKGROUND, env.zero_s + world.background_s[env.next_background])
 
 
 def _plan(world: World, node: int) -> None:
     """Set a node's timer to its next due action. Each event changes the state of only one node, and the loop then calls this for it."""
     first = _WORKER, world.nodes[node].done_at_s
-    for hop in hops.of_node(world, node):
-        first = _earlier(first, _TICK, heartbeat.next_tick_at_s(world.hops[hop].heartbeat))
+    for hop in hops.list_node_hops(world, node):
+        first = _pick_earlier(first, _TICK, heartbeat.find_next_tick_at_s(world.hops[hop].heartbeat))
     if node < len(world.devices):
         own = world.devices[node]
-        first = _earlier(first, _HEDGE, own.next_hedge_at_s)
+        first = _pick_earlier(first, _HEDGE, own.next_hedge_at_s)
         if own.num_open:
-            first = _earlier(first, _DEADLINE, world.requests[own.first_open].expires_at_s[DEVICE])
+            first = _pick_earlier(first, _DEADLINE, world.requests[own.first_open].expires_at_s[DEVICE])
     if node == TRAINER:
-        first = _earlier(first, _STEPS, world.env.steps.done_at_s)
+        first = _pick_earlier(first, _STEPS, world.env.steps.done_at_s)
     set_timer(world, node, first[0], first[1])
 
 
-def _earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int, float]:
+def _pick_earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int, float]:
     if at_s < first[1] or (at_s == first[1] and what < first[0]):
         return (what, at_s)
     return first
@@ -304,7 +304,7 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     elif kind < state.ACK:
         servers.on_ping(world, event)
     elif kind <= state.LOSS:
-        _from_above(world, event)
+        _receive_from_above(world, event)
     elif kind == state.DECIDED:
         device.on_decided(world, world.requests[event.request])
     elif kind == state.EXPIRED:
@@ -327,9 +327,9 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     return world.hops[event.hop].lower
 
 
-def _from_above(world: World, event: ScheduledEvent) -> None:
+def _receive_from_above(world: World, event: ScheduledEvent) -> None:
     hop = world.hops[event.hop]
-    hops.heard(hop, event.at_s)
+    hops.note_message(hop, event.at_s)
     if event.kind == state.RESULT:
         hops.charge_traffic(world, event.hop, accounts.estimate_traffic(world.env.constants.result_bytes))
         link_estimate.on_answer(hop.estimate, world.env.constants.result_bytes, event.time_s, event.at_s)
@@ -359,8 +359,8 @@ def _on_tick(world: World, node: int) -> None:
     is_device = node < len(world.devices)
     if is_device:
         device.set_rest(world, node)
-    for hop in hops.of_node(world, node):
-        if heartbeat.next_tick_at_s(world.hops[hop].heartbeat) > world.env.now_s:
+    for hop in hops.list_node_hops(world, node):
+        if heartbeat.find_next_tick_at_s(world.hops[hop].heartbeat) > world.env.now_s:
             continue
         is_lost = hops.is_lost(world, hop)
         for _ in range(hops.ping(world, hop)):

@@ -21,9 +21,9 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime import accounts
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 from drlctl.runtime.protocol.peers import link_estimate
-from drlctl.runtime.protocol.peers.contention import contention_of
+from drlctl.runtime.protocol.peers.contention import compute_contention
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
-from drlctl.runtime.protocol.reports.trends import next_averages
+from drlctl.runtime.protocol.reports.trends import advance_averages
 
 (
     DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_ANSWER, WAN_ANSWER,
@@ -45,7 +45,7 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     hop = request.hops[UPLINK]
     raw[DEADLINE] = request.expires_at_s[DEVICE] - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
-    raw[DEVICE_BACKLOG] = workers.backlog_s(world.nodes[node], env.now_s)
+    raw[DEVICE_BACKLOG] = workers.compute_backlog_s(world.nodes[node], env.now_s)
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
@@ -58,14 +58,14 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     _observe_machines(world, request, reaches_edge, raw)
     raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(state.balance)
     raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
-    raw[OF_JOB] = workers.steps_left_s(env)
-    raw[OF_JOB + 1] = _update_bytes(world)
+    raw[OF_JOB] = workers.compute_steps_left_s(env)
+    raw[OF_JOB + 1] = _count_update_bytes(world)
 
 
 def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[float]) -> None:
     report = uplink.above
     waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
-    jobs = contention_of(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
+    jobs = compute_contention(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
     for row in range(len(jobs)):
         raw[CONTENTION + row] = jobs[row]
     raw[CONTENTION + len(jobs)] = report.num_others
@@ -74,7 +74,7 @@ def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[
 
 def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:
     own = world.nodes[request.nodes[DEVICE]]
-    raw[MACHINES] = routing.time_factor(world, request.nodes[EDGE]) if reaches_edge else 1.0
+    raw[MACHINES] = routing.get_time_factor(world, request.nodes[EDGE]) if reaches_edge else 1.0
     raw[MACHINES + 1] = own.time_factor
     raw[MACHINES + 2] = world.nodes[request.nodes[EDGE]].cores if reaches_edge else 0
     raw[MACHINES + 3] = own.cores
@@ -89,13 +89,13 @@ def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[f
             if other.hops[UPLINK] == hop:
                 raw[EDGE_OWN] += other.demand.has_stages[EDGE]
                 raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
-                raw[WAN_BYTES] += hops.bytes_of(other, EDGE)
+                raw[WAN_BYTES] += hops.get_sent_bytes(other, EDGE)
         elif other.is_decided:
             raw[DEVICE_OWN] += 1
 
 
 def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[float]) -> None:
-    averages = next_averages(trends, gap_s, raw[UPLINK_RATE], raw[EDGE_BACKLOG], raw[NEIGHBOURS_LOAD])
+    averages = advance_averages(trends, gap_s, raw[UPLINK_RATE], raw[EDGE_BACKLOG], raw[NEIGHBOURS_LOAD])
     trends.num_requests += 1
     raw[MEAN_GAP] = trends.gap_s = averages[0]
     raw[RECENT_GAP] = trends.recent_gap_s = averages[1]
@@ -108,16 +108,18 @@ def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[flo
 def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> None:
     now_s = world.env.now_s
     uplink = world.hops[index]
-    raw[UPLINK_BYTES] = routing.outstanding_bytes(world, index)
+    raw[UPLINK_BYTES] = routing.count_outstanding_bytes(world, index)
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
-    raw[UPLINK_AGE] = link_estimate.age_s(uplink.estimate, now_s)
-    raw[UPLINK_OVERDUE] = 0.0 if _update_bytes(world) else link_estimate.overdue_s(uplink.estimate, hops.transfers_of(world, index), now_s)
-    raw[UPLINK_ANSWER] = link_estimate.recent_answer_s(uplink.estimate, now_s)
+    raw[UPLINK_AGE] = link_estimate.compute_age_s(uplink.estimate, now_s)
+    raw[UPLINK_OVERDUE] = (
+        0.0 if _count_update_bytes(world) else link_estimate.compute_overdue_s(uplink.estimate, hops.get_transfers(world, index), now_s)
+    )
+    raw[UPLINK_ANSWER] = link_estimate.get_recent_answer_s(uplink.estimate, now_s)
     raw[WAN_ANSWER] = uplink.above.wan_answer_s
     raw[WAN_RATE] = uplink.above.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.above.wan_delay_s
-    raw[WAN_AGE] = uplink.above.wan_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
+    raw[WAN_AGE] = uplink.above.wan_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
     raw[NEIGHBOURS_LOAD] = uplink.above.others_load
 
 
@@ -129,7 +131,7 @@ def _observe_servers(world: World, request: SimulatedRequest, reaches_edge: bool
         raw[EDGE_REACHABLE] = 1.0
         raw[EDGE_BACKLOG] = edge_s
         raw[EDGE_WAITING] = uplink.queue.num_waiting
-        raw[EDGE_AGE] = hops.report_age_s(uplink, uplink.queue_at_s, now_s)
+        raw[EDGE_AGE] = hops.compute_report_age_s(uplink, uplink.queue_at_s, now_s)
     else:
         raw[EDGE_OWN] = 0.0
         raw[EDGE_AGE] = UNKNOWN_AGE_S
@@ -137,15 +139,15 @@ def _observe_servers(world: World, request: SimulatedRequest, reaches_edge: bool
         raw[CLOUD_REACHABLE] = 1.0
         raw[CLOUD_BACKLOG] = cloud_s
         raw[CLOUD_WAITING] = uplink.above.cloud.num_waiting
-        raw[CLOUD_AGE] = uplink.above.cloud_age_s + hops.report_age_s(uplink, uplink.pong_at_s, now_s)
+        raw[CLOUD_AGE] = uplink.above.cloud_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
     else:
         raw[CLOUD_OWN] = 0.0
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 
 
-def _update_bytes(world: World) -> int:
+def _count_update_bytes(world: World) -> int:
     """Bytes of the training job's update that are not acknowledged."""
-    for transfer in hops.transfers_of(world, TRAINER):
+    for transfer in hops.get_transfers(world, TRAINER):
         if transfer.number == world.env.steps.transfer:
             return transfer.num_bytes
     return 0

@@ -27,9 +27,9 @@ class EndedQuantities:
         """1 if the answer is wrong or missing, or the probability of that."""
         answers = self._setup.answers
         asked = self._ended["final_path"], self._ended["example"]
-        wrong = answers.wrong(*asked)
+        wrong = answers.get_errors(*asked)
         if self._setup.profile.models:
-            wrong = np.where(self._ended["is_late_cascade"], answers.wrong_if_late(*asked), wrong)
+            wrong = np.where(self._ended["is_late_cascade"], answers.get_late_errors(*asked), wrong)
         error: np.ndarray = np.maximum(wrong, self.miss)
         return error
 
@@ -42,7 +42,7 @@ class EndedQuantities:
 
     @property
     def leakage(self) -> np.ndarray:
-        """Leakage of requests that were sent, as in `Profile.leakage_of`."""
+        """Leakage of requests that were sent, as in `Profile.find_leakage`."""
         leakage: np.ndarray = self._setup.leakage[self._ended["decided_path"]] * self._ended["was_sent"]
         return leakage
 

@@ -9,7 +9,7 @@ from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUES
 from drlctl.runtime import routes
 from drlctl.runtime.node.device.routes import SAFETY
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
-from drlctl.runtime.protocol.peers.contention import contention_of
+from drlctl.runtime.protocol.peers.contention import compute_contention
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
@@ -17,7 +17,7 @@ def choose(world: World, request: SimulatedRequest) -> None:
     """Give a request that has arrived its route."""
     node = request.nodes[DEVICE]
     if world.nodes[node].num_hops > 1:
-        uplink = _best(world, request)
+        uplink = _choose_best_hop(world, request)
     else:
         uplink = world.nodes[node].first_hop
     request.hops[UPLINK] = uplink
@@ -31,23 +31,23 @@ def is_direct(world: World, server: int) -> bool:
     return world.nodes[server].tier == CLOUD
 
 
-def time_factor(world: World, server: int) -> float:
+def get_time_factor(world: World, server: int) -> float:
     """The compute time of a route's first server, relative to the usual edge."""
     if is_direct(world, server):
         return world.env.constants.cloud_time_factor
     return world.nodes[server].time_factor
 
 
-def _best(world: World, request: SimulatedRequest) -> int:
+def _choose_best_hop(world: World, request: SimulatedRequest) -> int:
     node = request.nodes[DEVICE]
     router = world.devices[node].router
     num_usable = 0
-    for hop in hops.of_node(world, node):
+    for hop in hops.list_node_hops(world, node):
         num_usable += is_usable(world, hop, request)
     best = world.nodes[node].first_hop
     least = math.inf
     index = 0
-    for hop in hops.of_node(world, node):
+    for hop in hops.list_node_hops(world, node):
         if is_usable(world, hop, request):
             _update_route(world, hop, request)
             score = routes.score(router, world.hops[hop].route, index, num_usable)
@@ -63,27 +63,29 @@ def _best(world: World, request: SimulatedRequest) -> int:
 def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
     """Whether a hop's edge is reachable. After a pause, there must also be time to notice its loss, unless the device alone is too slow."""
     hop = world.hops[index]
-    if hop.heartbeat.is_unconfirmed and 0 <= device.spare_s(world, request) < SAFETY * heartbeat.patience_s(hop.heartbeat, hop.estimate):
+    if hop.heartbeat.is_unconfirmed and 0 <= device.compute_spare_s(world, request) < SAFETY * heartbeat.compute_patience_s(
+        hop.heartbeat, hop.estimate
+    ):
         return False
     return hop.heartbeat.is_reachable
 
 
-def outstanding_bytes(world: World, index: int) -> float:
+def count_outstanding_bytes(world: World, index: int) -> float:
     """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged."""
     hop = world.hops[index]
     num_bytes = 0.0
-    for transfer in hops.transfers_of(world, index):
+    for transfer in hops.get_transfers(world, index):
         num_bytes += transfer.num_bytes
     place = world.devices[hop.lower].first_open
     while place != NO_REQUEST:
         other = world.requests[place]
         place = other.following
         if device.follows_decision(other) and not other.was_sent and world.hops[other.hops[UPLINK]].owner == hop.owner:
-            num_bytes += hops.bytes_of(other, DEVICE)
+            num_bytes += hops.get_sent_bytes(other, DEVICE)
     return num_bytes
 
 
-def _own_requests(world: World, index: int) -> tuple[int, int]:
+def _count_own_requests(world: World, index: int) -> tuple[int, int]:
     """The number of a device's requests on the route of a hop, and their bytes for the wan."""
     number = wan_bytes = 0
     place = world.devices[world.hops[index].lower].first_open
@@ -92,7 +94,7 @@ def _own_requests(world: World, index: int) -> tuple[int, int]:
         place = other.following
         if device.follows_decision(other) and other.demand.top > DEVICE and other.hops[UPLINK] == index:
             number += 1
-            wan_bytes += hops.bytes_of(other, EDGE)
+            wan_bytes += hops.get_sent_bytes(other, EDGE)
     return number, wan_bytes
 
 
@@ -101,17 +103,17 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     edge = world.nodes[hop.upper]
     report = hop.above
     route = hop.route
-    overdue_s = link_estimate.overdue_s(hop.estimate, hops.transfers_of(world, index), world.env.now_s)
-    route.num_own, wan_bytes = _own_requests(world, index)
+    overdue_s = link_estimate.compute_overdue_s(hop.estimate, hops.get_transfers(world, index), world.env.now_s)
+    route.num_own, wan_bytes = _count_own_requests(world, index)
     route.edge.rate_bytes_per_s = hop.estimate.rate_bytes_per_s
-    route.edge.queue_s = outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
+    route.edge.queue_s = count_outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
     route.edge.delay_s = hop.estimate.delay_s
     route.edge.backlog_s = device.expect_backlogs(world, index, request)[0]
-    route.edge.time_factor = time_factor(world, hop.upper)
+    route.edge.time_factor = get_time_factor(world, hop.upper)
     route.is_direct = is_direct(world, hop.upper)
     route.cores = edge.cores
     route.reaches_cloud = report.reaches_cloud
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
     route.cloud.queue_s = wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     route.cloud.delay_s = report.wan_delay_s
-    route.edge_jobs = contention_of(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]
+    route.edge_jobs = compute_contention(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]

@@ -40,11 +40,11 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     work_s = request.demand.work_s[tier]
     server.offered_s += work_s / server.cores
     world.hops[event.hop].counted_s += work_s / server.cores
-    stay_s = workers.backlog_s(server, event.at_s) + work_s / server.cores if work_s else 0.0
+    stay_s = workers.compute_backlog_s(server, event.at_s) + work_s / server.cores if work_s else 0.0
     contention.add_job(server.jobs, stay_s, event.at_s)
     contention.add_job(world.hops[event.hop].jobs_above, stay_s, event.at_s)
     has_job = request.demand.has_job[tier]
-    due_at_s = request.expires_at_s[tier] - hops.remainder_s(world, tier, request)
+    due_at_s = request.expires_at_s[tier] - hops.estimate_remainder_s(world, tier, request)
     is_refused = has_job and not workers.offer_job(world, node, request.place, work_s, due_at_s)
     ack = hops.send_down(world, event.hop, ACK, NO_REQUEST)
     ack.transfer = event.transfer
@@ -118,10 +118,10 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     pong.was_alone = event.was_alone
     workers.report_queue(server, now_s, pong.queue)
     hop = world.hops[event.hop]
-    pong.above.mean_jobs = contention.mean_jobs(server.jobs, now_s)
-    pong.above.others_share = contention.others_share(server.jobs, hop.jobs_above, now_s)
+    pong.above.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
+    pong.above.others_share = contention.compute_others_share(server.jobs, hop.jobs_above, now_s)
     hop.window = contention.count_node(server.below, hop.window, now_s)
-    pong.above.num_others = contention.num_others(server.below)
+    pong.above.num_others = contention.count_others(server.below)
     if hop.lower >= len(world.devices):
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
@@ -138,9 +138,9 @@ def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:
     report.reaches_cloud = wan.heartbeat.is_reachable
     report.cloud_jobs = wan.above.mean_jobs if wan.heartbeat.is_reachable else 0.0
     report.cloud_share = wan.above.others_share
-    report.wan_jobs = contention.mean_jobs(wan.jobs, now_s)
-    report.cloud_age_s = hops.report_age_s(wan, wan.queue_at_s, now_s)
+    report.wan_jobs = contention.compute_mean_jobs(wan.jobs, now_s)
+    report.cloud_age_s = hops.compute_report_age_s(wan, wan.queue_at_s, now_s)
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s
     report.wan_delay_s = wan.estimate.delay_s
-    report.wan_age_s = link_estimate.age_s(wan.estimate, now_s)
-    report.wan_answer_s = link_estimate.recent_answer_s(wan.estimate, now_s)
+    report.wan_age_s = link_estimate.compute_age_s(wan.estimate, now_s)
+    report.wan_answer_s = link_estimate.get_recent_answer_s(wan.estimate, now_s)

@@ -1,7 +1,7 @@
 """Constants of the compiled simulator: the demands of decisions, and measured answers.
 
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
-example determine the exit path (`Answers.exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
+example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
 backup decisions (runtime/node/device/hedging.py) follow those of the actions, and then come those of the direct route.
 """
 
@@ -12,19 +12,19 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.exit_paths import right_answers
-from drlctl.envs.cost.latency import uses_of
+from drlctl.envs.cost.exit_paths import find_right_answers
+from drlctl.envs.cost.latency import find_uses
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.cost.training_job import training_job
+from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, WAN, Constants, Demand, dtype_of
-from drlctl.envs.simulation.manifests import tier_manifests
-from drlctl.envs.simulation.variation import background_job_s
+from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, WAN, Constants, Demand, make_dtype
+from drlctl.envs.simulation.manifests import build_tier_manifests
+from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.device.hedging import backup_decisions, device_only
-from drlctl.runtime.node.device.routes import cloud_time_factor
+from drlctl.runtime.node.device.hedging import decide_device_only, list_backup_decisions
+from drlctl.runtime.node.device.routes import compute_cloud_time_factor
 from drlctl.runtime.profiling.profile import Profile
 
 _TIMES = ("device_s", "edge_s", "cloud_s")
@@ -40,19 +40,23 @@ class Setup:
         self.num_actions = cost_model.num_decisions
         topology = scenario.topology
         self.connections = [
-            *((device, name) for index, device in enumerate(topology.names("device")) for name in topology.servers_of(device, index)),
-            *((edge, "cloud") for edge in topology.names("edge")),
+            *(
+                (device, name)
+                for index, device in enumerate(topology.list_names("device"))
+                for name in topology.list_servers(device, index)
+            ),
+            *((edge, "cloud") for edge in topology.list_names("edge")),
         ]
         """The names of the lower and the upper node of each hop."""
-        self.job = training_job(scenario, profile)
-        manifest = tier_manifests(profile, split)["device"]
-        self.backups = backup_decisions(manifest, scenario.allowance)
+        self.job = build_training_job(scenario, profile)
+        manifest = build_tier_manifests(profile, split)["device"]
+        self.backups = list_backup_decisions(manifest, scenario.allowance)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
         runnable = self.backups if self.backups_s.max() < np.inf else ()
-        direct = _without_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
+        direct = _bypass_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
         paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
         first_direct = paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
-        self.demands = _demands(paths, first_direct)
+        self.demands = _build_demands(paths, first_direct)
         """Two arrays [V] of Demand records: for a picture file of mean size, and the change for each byte by which it is larger."""
         self.leakage = np.array(paths.leakage)
         """[V] leakage of a request whose payload was sent."""
@@ -68,17 +72,19 @@ class Setup:
         """float64 [examples]: size of each picture file, or None if inputs are tensors."""
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
-        self.constants = _constants(scenario, profile, split, manifest, first_backup, first_direct)
+        self.constants = _build_constants(scenario, profile, split, manifest, first_backup, first_direct)
 
 
-def _without_edge(decisions: Sequence[Decision], profile: Profile) -> tuple[Decision, ...]:
+def _bypass_edge(decisions: Sequence[Decision], profile: Profile) -> tuple[Decision, ...]:
     """The same decisions on the direct route.  Raises InvalidProfile without a cloud."""
     if not profile.has_cloud:
         raise InvalidProfile("topology.cloud_uplink needs a cloud, but the profile has none; remove that link")
     return tuple(replace(decision, cuts=(decision.cuts[0], decision.cuts[0])) for decision in decisions)
 
 
-def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int, first_direct: int) -> Constants:
+def _build_constants(
+    scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int, first_direct: int
+) -> Constants:
     topology = scenario.topology
     radio = topology.radio_power
     files = profile.files
@@ -93,14 +99,14 @@ def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manif
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,
-        background_s=background_job_s(scenario, profile),
-        device_only_s=manifest.expected_s(device_only(manifest), "device"),
+        background_s=compute_background_job_s(scenario, profile),
+        device_only_s=manifest.expected_s(decide_device_only(manifest), "device"),
         first_backup=first_backup,
         first_direct=first_direct,
-        cloud_time_factor=cloud_time_factor(manifest),
-        decode_s=fixed_s + per_byte_s * files.mean_bytes(split) if files is not None else 0.0,
+        cloud_time_factor=compute_cloud_time_factor(manifest),
+        decode_s=fixed_s + per_byte_s * files.compute_mean_bytes(split) if files is not None else 0.0,
         decode_s_per_byte=per_byte_s,
-        computing_watts=topology.compute_power.above_idle_joules(1.0),
+        computing_watts=topology.compute_power.compute_above_idle_joules(1.0),
         sending_watts=radio.base_watts,
         sending_joules_per_byte=radio.slope_watts_per_byte_per_s,
         radio_has_memory=radio.radio_states.has_memory,
@@ -108,9 +114,9 @@ def _constants(scenario: Scenario, profile: Profile, split: str, manifest: Manif
     )
 
 
-def _demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray, np.ndarray]:
-    uses = {name: flags[:, 0] > 0 for name, flags in uses_of(cost_model).items()}
-    mean, per_byte = np.zeros((2, cost_model.num_exit_paths), dtype_of(Demand))
+def _build_demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray, np.ndarray]:
+    uses = {name: flags[:, 0] > 0 for name, flags in find_uses(cost_model).items()}
+    mean, per_byte = np.zeros((2, cost_model.num_exit_paths), make_dtype(Demand))
     mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]
     mean["is_unsure"] = cost_model.is_unsure
     mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])
@@ -134,12 +140,12 @@ class Answers:
     """
 
     def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool) -> None:
-        self.num_examples = _num_examples(profile, split)
+        self.num_examples = _count_examples(profile, split)
         owners = np.array(cost_model.exit_path_decision)
         exits = np.array(cost_model.exit_path_exit)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         self._several = cost_model.num_exit_paths > cost_model.num_decisions
-        self._step = _steps(cost_model, profile, split, self.num_examples) if self._several else None
+        self._step = _find_path_offsets(cost_model, profile, split, self.num_examples) if self._several else None
         self._expected = np.array(cost_model.expected_error) if expected else None
         self._late_error = np.array(cost_model.late_error) if expected else None
         self._first_of_path = self._first[owners]
@@ -155,30 +161,30 @@ class Answers:
                 key = (decision.variant, exit, decision.codec, decision.cuts)
             if key not in kinds:
                 kinds[key] = len(rows)
-                rows.append(1.0 - right_answers(profile, decision, exit, split))
+                rows.append(1.0 - find_right_answers(profile, decision, exit, split))
             self._start[exit_path] = kinds[key] * self.num_examples
         self._wrong = np.concatenate(rows)
 
-    def exit_paths(self, actions: np.ndarray, examples: np.ndarray) -> np.ndarray:
+    def find_exit_paths(self, actions: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """The exit path of each request, int64 [N]."""
         exit_paths: np.ndarray = self._first[actions]
         if self._step is not None:
             exit_paths += self._step[actions, examples]
         return exit_paths
 
-    def wrong(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
+    def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
         wrong: np.ndarray = self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
         return wrong
 
-    def wrong_if_late(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
+    def get_late_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """[N] the errors if a late cascade answers with its first model: 1.0 or 0.0, or the expected error."""
         if self._late_error is None:
-            return self.wrong(self._first_of_path[exit_paths], examples)
+            return self.get_errors(self._first_of_path[exit_paths], examples)
         return self._late_error[exit_paths]
 
 
-def _num_examples(profile: Profile, split: str) -> int:
+def _count_examples(profile: Profile, split: str) -> int:
     """Number of examples in the split.  Raises InvalidProfile unless it is the same for every variant and exit."""
     sizes = {len(bits) for info in profile.variants.values() for bits in info.correct.get(split, ("",))}
     if len(sizes) != 1 or 0 in sizes:
@@ -186,10 +192,10 @@ def _num_examples(profile: Profile, split: str) -> int:
     return sizes.pop()
 
 
-def _steps(cost_model: CostModel, profile: Profile, split: str, num_examples: int) -> np.ndarray:
+def _find_path_offsets(cost_model: CostModel, profile: Profile, split: str, num_examples: int) -> np.ndarray:
     """uint8 [D, examples]: index of each example's exit path among those of the decision."""
     steps = np.zeros((cost_model.num_decisions, num_examples), dtype=np.uint8)
     for index, decision in enumerate(cost_model.decisions):
         if decision.early_exit:
-            steps[index] = np.minimum(profile.exits_taken(decision.variant, split), decision.exit)
+            steps[index] = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
     return steps

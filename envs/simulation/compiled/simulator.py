@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
-from drlctl.envs.objective import JobProgress, OwnPrice, job_price
+from drlctl.envs.objective import JobProgress, OwnPrice, price_job
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
@@ -113,7 +113,7 @@ class VectorSim:
         loss_drop, job_reward = np.zeros((2, self.num_envs))
         if self.job is not None:
             loss_drop = self.job.take_loss_drop()
-            job_reward -= job_price(self.cost_model.objective, JobProgress(loss_drop))
+            job_reward -= price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))
             self._batch.start(self._pool, workloads, links, self._tau)
@@ -160,4 +160,4 @@ class VectorSim:
         Minus this is a potential for reward shaping (Ng, Harada, Russell, ICML 1999).  With it, the reward of a decision contains its cost
         at once, and the sum over an episode does not change.
         """
-        return self._batch.pending_cost()
+        return self._batch.compute_pending_cost()

@@ -451,28 +451,28 @@ STATE = Worlds._fields[: Worlds._fields.index("rates")]
 
 
 @cache
-def dtype_of(kind: Any) -> np.dtype[Any]:
+def make_dtype(kind: Any) -> np.dtype[Any]:
     """The numpy record dtype of a class with annotated fields."""
     if get_origin(kind) is Annotated:
         inner, size = get_args(kind)[:2]
         if get_origin(inner) is not list:
-            return dtype_of(inner)
+            return make_dtype(inner)
         (item,) = get_args(inner)
-        return np.dtype((np.uint8 if item is bool else dtype_of(item), size))  # numba has no arrays of bool in records
+        return np.dtype((np.uint8 if item is bool else make_dtype(item), size))  # numba has no arrays of bool in records
     if kind in (bool, int, float):
         return np.dtype({bool: np.bool_, int: np.int64, float: np.float64}[kind])
-    return np.dtype([(name, dtype_of(hint)) for name, hint in get_type_hints(kind, include_extras=True).items()], align=True)
+    return np.dtype([(name, make_dtype(hint)) for name, hint in get_type_hints(kind, include_extras=True).items()], align=True)
 
 
-def records(values: Sequence[Any]) -> np.ndarray:
+def pack_records(values: Sequence[Any]) -> np.ndarray:
     """An array of records with these objects of one class."""
-    dtype = dtype_of(values[0].__class__)
-    return np.array([_plain(value, dtype) for value in values], dtype)
+    dtype = make_dtype(values[0].__class__)
+    return np.array([_convert_value(value, dtype) for value in values], dtype)
 
 
-def _plain(value: Any, dtype: np.dtype[Any]) -> Any:
+def _convert_value(value: Any, dtype: np.dtype[Any]) -> Any:
     if dtype.subdtype is not None:
-        return [_plain(each, dtype.base) for each in value]
+        return [_convert_value(each, dtype.base) for each in value]
     if dtype.names is None:
         return value
-    return tuple([_plain(getattr(value, name), dtype[name]) for name in dtype.names])
+    return tuple([_convert_value(getattr(value, name), dtype[name]) for name in dtype.names])

@@ -6,10 +6,10 @@ import math
 
 from drlctl.envs.simulation.compiled.events import release, use
 from drlctl.envs.simulation.compiled.state import DEVICE, Environment, NodeWorkers, QueuedJob, QueueReport, World
-from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.admission import compute_max_wait_s
 
 
-def backlog_s(workers: NodeWorkers, now_s: float) -> float:
+def compute_backlog_s(workers: NodeWorkers, now_s: float) -> float:
     """Seconds until a further job would start."""
     if workers.num_running < workers.cores:
         return 0.0
@@ -18,7 +18,7 @@ def backlog_s(workers: NodeWorkers, now_s: float) -> float:
 
 def report_queue(workers: NodeWorkers, now_s: float, report: QueueReport) -> None:
     """Write a node's present queue into a report."""
-    report.backlog_s = backlog_s(workers, now_s)
+    report.backlog_s = compute_backlog_s(workers, now_s)
     report.num_waiting = workers.num_waiting
 
 
@@ -26,12 +26,14 @@ def offer_job(world: World, node: int, request: int, work_s: float, due_at_s: fl
     """Queue a job that must end by `due_at_s`. False if the node refuses it."""
     env = world.env
     workers = world.nodes[node]
-    if workers.num_waiting >= workers.max_waiting or backlog_s(workers, env.now_s) > longest_wait_s(due_at_s - env.now_s - work_s):
+    if workers.num_waiting >= workers.max_waiting or compute_backlog_s(workers, env.now_s) > compute_max_wait_s(
+        due_at_s - env.now_s - work_s
+    ):
         return False
     if not workers.num_running:
         workers.first = 0  # so that only the start of a long ring is in the processor's cache
     use(world, request)
-    job = job_at(world, node, workers.first + workers.num_waiting)
+    job = get_job(world, node, workers.first + workers.num_waiting)
     job.request = request
     job.work_s = work_s
     workers.num_waiting += 1
@@ -41,7 +43,7 @@ def offer_job(world: World, node: int, request: int, work_s: float, due_at_s: fl
     return True
 
 
-def job_at(world: World, node: int, turn: int) -> QueuedJob:
+def get_job(world: World, node: int, turn: int) -> QueuedJob:
     """A job of the node's ring."""
     jobs = world.jobs[node]
     return jobs[turn & (len(jobs) - 1)]
@@ -52,7 +54,7 @@ def start_next(world: World, node: int) -> None:
     env = world.env
     workers = world.nodes[node]
     while workers.num_waiting and workers.num_running < workers.cores:
-        job = job_at(world, node, workers.first)
+        job = get_job(world, node, workers.first)
         workers.num_waiting -= 1
         workers.waiting_s = workers.waiting_s - job.work_s if workers.num_waiting else 0.0
         job.started_at_s = env.now_s
@@ -73,40 +75,40 @@ def finish_job(world: World, node: int) -> tuple[int, float]:
     """End the job that is done now, and start the next. Returns its request, which the caller releases, and its duration."""
     workers = world.nodes[node]
     turn = workers.first - workers.num_running
-    while job_at(world, node, turn).done_at_s > workers.done_at_s:
+    while get_job(world, node, turn).done_at_s > workers.done_at_s:
         turn += 1
-    job = job_at(world, node, turn)
+    job = get_job(world, node, turn)
     request = job.request
     took_s = job.done_at_s - job.started_at_s
     _remove(world, node, turn)
     workers.done_at_s = math.inf
     for other in range(workers.first - workers.num_running, workers.first):
-        workers.done_at_s = min(workers.done_at_s, job_at(world, node, other).done_at_s)
+        workers.done_at_s = min(workers.done_at_s, get_job(world, node, other).done_at_s)
     start_next(world, node)
     return request, took_s
 
 
-def running_s(world: World, node: int, request: int) -> float:
+def measure_running_s(world: World, node: int, request: int) -> float:
     """For how long the request's job has been running; 0 if it has none."""
     workers = world.nodes[node]
     for turn in range(workers.first - workers.num_running, workers.first):
-        if job_at(world, node, turn).request == request:
-            return world.env.now_s - job_at(world, node, turn).started_at_s
+        if get_job(world, node, turn).request == request:
+            return world.env.now_s - get_job(world, node, turn).started_at_s
     return 0.0
 
 
 def _remove(world: World, node: int, turn: int) -> None:
     """Remove a running job. The one at the ring's end takes its place."""
     workers = world.nodes[node]
-    job = job_at(world, node, turn)
-    last = job_at(world, node, workers.first - workers.num_running)
+    job = get_job(world, node, turn)
+    last = get_job(world, node, workers.first - workers.num_running)
     job.request = last.request
     job.started_at_s = last.started_at_s
     job.done_at_s = last.done_at_s
     workers.num_running -= 1
 
 
-def steps_left_s(env: Environment) -> float:
+def compute_steps_left_s(env: Environment) -> float:
     """Duration of the training job's local steps that are left in this round."""
     return max(0.0, env.steps.left_s - max(0.0, env.now_s - env.steps.resumes_at_s))
 
@@ -120,4 +122,4 @@ def resume_steps(env: Environment, left_s: float, at_s: float) -> None:
 
 
 def _interrupt_steps(env: Environment, until_s: float) -> None:
-    resume_steps(env, steps_left_s(env), until_s)
+    resume_steps(env, compute_steps_left_s(env), until_s)

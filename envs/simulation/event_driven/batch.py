@@ -11,7 +11,7 @@ import numpy as np
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import CONSTRAINED, JobProgress, OutcomeQuantities, OwnPrice, job_price, price_terms
+from drlctl.envs.objective import CONSTRAINED, JobProgress, OutcomeQuantities, OwnPrice, price_job, price_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -76,7 +76,7 @@ class EventSim:
 
         `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves the taus as they are.
         """
-        taus = self._due_taus(tau_rows)
+        taus = self._list_due_taus(tau_rows)
         chosen = np.asarray(actions, dtype=np.int64)
         predicted = self._predictor.run(self._raw).cost[chosen, self._envs].tolist()
         for env, (request, action) in enumerate(zip(self._requests, chosen.tolist(), strict=True)):
@@ -89,10 +89,10 @@ class EventSim:
                 self._episodes[env].decide(request_id, decision if tau is None else msgspec.structs.replace(decision, tau=tau))
         self._index += 1
         over = self._index == self.num_requests
-        requests = [episode.next_request() for episode in self._episodes]
+        requests = [episode.take_next_request() for episode in self._episodes]
         ended = self._take_ended()
         loss_drop = self._take_loss_drop()
-        job_reward = np.zeros(self.num_envs) - job_price(self.cost_model.objective, JobProgress(loss_drop))
+        job_reward = np.zeros(self.num_envs) - price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             raw = self._start(self._rng.integers(2**32, size=self.num_envs).tolist())
         else:
@@ -106,7 +106,7 @@ class EventSim:
             loss_drop=loss_drop,
         )
 
-    def _due_taus(self, rows: np.ndarray | None) -> list[int | None]:
+    def _list_due_taus(self, rows: np.ndarray | None) -> list[int | None]:
         """[N] tau of each decision; None if no tau is due."""
         if rows is None:
             return [None] * self.num_envs
@@ -139,11 +139,11 @@ class EventSim:
     # ------------------------------------------------------------ episodes
 
     def _start(self, seeds: Sequence[int]) -> RawState:
-        self._episodes = [EventEpisode(self._constants.of_episode(seed, self._varied_share), seed, self._tau) for seed in seeds]
+        self._episodes = [EventEpisode(self._constants.vary_episode(seed, self._varied_share), seed, self._tau) for seed in seeds]
         self._actions: list[dict[int, int]] = [{} for _ in seeds]
         self._pending: list[dict[int, float]] = [{} for _ in seeds]
         self._index = 0
-        return self._observe([episode.next_request() for episode in self._episodes])
+        return self._observe([episode.take_next_request() for episode in self._episodes])
 
     def _observe(self, requests: Sequence[ArrivedRequest | None]) -> RawState:
         """The observations of the next requests.  Call it only before the end of the episode."""
@@ -156,7 +156,7 @@ class EventSim:
         found = [(env, outcome) for env, episode in enumerate(self._episodes) for outcome in episode.take_ended()]
         for env, outcome in found:
             self._pending[env].pop(outcome.request_id, None)
-        wrong = self._wrong(found).tolist()
+        wrong = self._compute_errors(found).tolist()
         quantities = [OutcomeQuantities(one, probability) for (_, one), probability in zip(found, wrong, strict=True)]
         prices = list(map(self._price, quantities))
         envs = np.array([env for env, _ in found], dtype=np.int64)
@@ -171,7 +171,7 @@ class EventSim:
             quantities=SimpleNamespace(**{name: np.array([getattr(one, name) for one in quantities], float) for name in CONSTRAINED}),
         )
 
-    def _wrong(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:
+    def _compute_errors(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:
         """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
 
         Reused answers have no expected error, because the decision that computed them is unknown.
@@ -179,12 +179,12 @@ class EventSim:
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no"]
         if self._expected_error and computed:
-            actions = np.array([self._action_of(*found[n]) for n in computed])
+            actions = np.array([self._find_action(*found[n]) for n in computed])
             examples = np.array([self._episodes[env].requests.example[one.request_id] for env, one in (found[n] for n in computed)])
-            wrong[computed] = self._answers.wrong(self._answers.exit_paths(actions, examples), examples)
+            wrong[computed] = self._answers.get_errors(self._answers.find_exit_paths(actions, examples), examples)
         return wrong
 
-    def _action_of(self, env: int, outcome: Outcome) -> int:
+    def _find_action(self, env: int, outcome: Outcome) -> int:
         """Index of the decision that produced the answer.  The device's backup decisions are numbered after the actions."""
         if outcome.decided_by == "fallback" and outcome.decision is not None:
             return self._backups[outcome.decision]

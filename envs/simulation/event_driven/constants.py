@@ -7,21 +7,21 @@ import sys
 
 import msgspec
 
-from drlctl.envs.cost.training_job import training_job
+from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
-from drlctl.envs.simulation.manifests import TierManifest, tier_manifests
-from drlctl.envs.simulation.variation import episode_scenario
-from drlctl.envs.workload import background_decision
+from drlctl.envs.simulation.manifests import TierManifest, build_tier_manifests
+from drlctl.envs.simulation.variation import draw_episode_scenario
+from drlctl.envs.workload import make_background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.node.config import NodeConfig, node_configs
+from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 
 class SimulationConstants:
@@ -36,21 +36,21 @@ class SimulationConstants:
         self.profile = profile
         self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-        self.examples = pictures_of(scenario, self.num_examples, split, examples) if needs_pictures(scenario) else None
-        spec = spec_of(self.examples.images[0]) if self.examples is not None else None
-        manifests = tier_manifests(profile, split, spec)
+        self.examples = load_pictures(scenario, self.num_examples, split, examples) if needs_pictures(scenario) else None
+        spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
+        manifests = build_tier_manifests(profile, split, spec)
         self.manifests: dict[Tier, TierManifest] = manifests
         self.payloads = SimulatedPayloads(profile, manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
-        self.cores = {tier: profile.cores(scenario.topology, tier) for tier in TIERS}
+        self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
         self.inspectors = {tier: SimulatedInspector(profile, tier) for tier in TIERS}
-        self._set_nodes(episode_scenario(scenario, profile, 0))
-        self.job = training_job(scenario, profile)
-        self.background = background_decision(scenario.background, profile.model, profile.exit_ends)
+        self._set_nodes(draw_episode_scenario(scenario, profile, 0))
+        self.job = build_training_job(scenario, profile)
+        self.background = make_background_decision(scenario.background, profile.model, profile.exit_ends)
         if self.background.variant not in profile.variants:
             raise InvalidProfile(f"background.variant {self.background.variant!r} was not profiled; use one of {sorted(profile.variants)}")
-        self.fixed_fractions = {tier: {profile.model: self._fixed_fractions(tier)} for tier in TIERS}
+        self.fixed_fractions = {tier: {profile.model: self._find_fixed_fractions(tier)} for tier in TIERS}
 
     def _set_nodes(self, scenario: Scenario) -> None:
         """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
@@ -63,26 +63,26 @@ class SimulationConstants:
             allowance=scenario.allowance,
             goals=scenario.episode_goals,
         )
-        self.configs = node_configs(device, self.topology.num_devices)
+        self.configs = make_node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:
             below = [config for config in self.configs if config.tier != "cloud"]
             self.configs = [msgspec.structs.replace(config, upstream="") if config.tier == "edge" else config for config in below]
 
-    def worker_of(self, node: NodeConfig) -> Worker:
+    def get_worker(self, node: NodeConfig) -> Worker:
         """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""
-        key = node.tier, self.profile.cores(self.topology, node.tier, node.name).speedup
+        key = node.tier, self.profile.find_cores(self.topology, node.tier, node.name).speedup
         if key not in self._workers:
             self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.answers, key[1])
         return self._workers[key]
 
-    def of_episode(self, seed: int, varied_share: float) -> SimulationConstants:
+    def vary_episode(self, seed: int, varied_share: float) -> SimulationConstants:
         """A copy with the links and loads of this seed's episode.  The share `varied_share` of all seeds gets varied ones."""
         other = copy.copy(self)
-        other.scenario = episode_scenario(self.scenario, self.profile, seed, varied_share)
+        other.scenario = draw_episode_scenario(self.scenario, self.profile, seed, varied_share)
         other._set_nodes(other.scenario)
         return other
 
-    def _fixed_fractions(self, tier: Tier) -> dict[str, float]:
+    def _find_fixed_fractions(self, tier: Tier) -> dict[str, float]:
         """Variant -> fixed fraction of a batch's time; empty if the tier forms no batches.
 
         Raises InvalidProfile if neither the scenario nor the profile has it.
@@ -108,7 +108,7 @@ def needs_pictures(scenario: Scenario) -> bool:
     return similar or (topology.device.filter is not None and scenario.workload.inputs.stream != "")
 
 
-def pictures_of(scenario: Scenario, num_examples: int, split: str, examples: Examples | None) -> Examples:
+def load_pictures(scenario: Scenario, num_examples: int, split: str, examples: Examples | None) -> Examples:
     """The pictures of the split: `examples`, or those of the built model, which is built if the cache does not have it.
 
     Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.

@@ -18,13 +18,13 @@ from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
-from drlctl.envs.simulation.event_driven.topology import simulated_nodes
+from drlctl.envs.simulation.event_driven.topology import build_simulated_nodes
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.envs.simulation.start import BOOT_S, first_pings_s, time_zero_s
-from drlctl.envs.workload import background_work, draw_all_requests, draw_background
+from drlctl.envs.simulation.start import BOOT_S, compute_time_zero_s, draw_first_pings_s
+from drlctl.envs.workload import draw_all_requests, draw_background, make_background_work
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.emulation import line_of
+from drlctl.runtime.node.emulation import make_line
 from drlctl.runtime.protocol.events import RestartLinks, Send
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import unpack
@@ -48,8 +48,8 @@ class EventEpisode:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._constants = constants
         self._clock = Clock()
-        self.nodes = simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
-        self._first_edge = self.nodes[constants.topology.names("edge")[0]]
+        self.nodes = build_simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
+        self._first_edge = self.nodes[constants.topology.list_names("edge")[0]]
         devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
         self.clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
         for client in self.clients:
@@ -71,7 +71,7 @@ class EventEpisode:
         """Whether every request has ended."""
         return self.num_ended == len(self.requests.arrival_s)
 
-    def next_request(self) -> ArrivedRequest | None:
+    def take_next_request(self) -> ArrivedRequest | None:
         """Simulate until a request arrives at a device.  Returns None after the end of the episode."""
         while not self._arrived and not self.over:
             self._clock.step()
@@ -81,7 +81,7 @@ class EventEpisode:
 
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
-        client = self._client_of(request_id)
+        client = self._find_client(request_id)
         client.decide(request_id - client.first_id, decision)
 
     def abandon(self, request_id: int) -> None:
@@ -98,7 +98,7 @@ class EventEpisode:
         self._ended = []
         return ended
 
-    def _client_of(self, request_id: int) -> DeviceClient:
+    def _find_client(self, request_id: int) -> DeviceClient:
         return self.clients[request_id // self._constants.scenario.workload.num_requests]
 
     # ------------------------------------------------------------ before time zero
@@ -106,8 +106,8 @@ class EventEpisode:
     def _start_nodes(self, seed: int) -> float:
         """Start the nodes early enough for several pings before the episode.  Returns its time zero."""
         topology = self._constants.topology
-        zero_s = time_zero_s(topology)
-        first_s, edges_s, *others_s = first_pings_s(topology, seed)
+        zero_s = compute_time_zero_s(topology)
+        first_s, edges_s, *others_s = draw_first_pings_s(topology, seed)
         starts_s = [BOOT_S, *[edges_s] * topology.num_edges, first_s, *others_s]
         if not self._constants.profile.has_cloud:
             del starts_s[0]
@@ -132,7 +132,7 @@ class EventEpisode:
         uplink = client.device.links.up
         assert connection is not None, "a simulated device has an edge"
         assert uplink is not None, "simulated links are emulated"
-        downlink = EmulatedLink(topology.uplink.down_rate, line_of(topology.uplink), "uplink", "down", topology.telemetry_period_s)
+        downlink = EmulatedLink(topology.uplink.down_rate, make_line(topology.uplink), "uplink", "down", topology.telemetry_period_s)
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
         others = OtherClients(topology, job.num_clients, seed, self._zero_s)
@@ -146,7 +146,7 @@ class EventEpisode:
     def _send_background(self, index: int) -> None:
         constants = self._constants
         decision = self._constants.background
-        work = background_work(constants.scenario.background, decision, index)
+        work = make_background_work(constants.scenario.background, decision, index)
         simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
         self._first_edge.receive("down", BACKGROUND_PEER, work, payload)
@@ -168,17 +168,17 @@ class EventEpisode:
             case Outcome(request_id=request_id) if request_id in self._observed:
                 self._finish(message)
             case Outcome():
-                self._undecided(message)
+                self._finish_undecided(message)
             case _:
                 pass  # EpisodeStarted
 
-    def _undecided(self, outcome: Outcome) -> None:
+    def _finish_undecided(self, outcome: Outcome) -> None:
         """Process the outcome of a request that the device answered, refused or dropped without a decision."""
         observation = self._observe(outcome.request_id)
         self._arrived.append(ArrivedRequest(observation=observation, needs_decision=False))
-        self._clock.at(self._clock.now_s + self._constants.profile.overheads.base_s, self._finish, self._with_overhead(outcome))
+        self._clock.at(self._clock.now_s + self._constants.profile.overheads.base_s, self._finish, self._add_overhead(outcome))
 
-    def _with_overhead(self, outcome: Outcome) -> Outcome:
+    def _add_overhead(self, outcome: Outcome) -> Outcome:
         base_s = self._constants.profile.overheads.base_s
         breakdown = outcome.breakdown
         delayed = msgspec.structs.replace(breakdown, client_s=breakdown.client_s + base_s)
@@ -189,7 +189,7 @@ class EventEpisode:
         now_s = self._clock.now_s
         scenario = self._constants.scenario
         expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
-        client = self._client_of(request_id)
+        client = self._find_client(request_id)
         device = client.machine
         hosted = device.node.models.find(scenario.model)
         request = DeviceRequest(
@@ -200,10 +200,10 @@ class EventEpisode:
 
     def _finish(self, outcome: Outcome) -> None:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""
-        client = self._client_of(outcome.request_id)
+        client = self._find_client(outcome.request_id)
         simulated_input = client.inputs[outcome.request_id - client.first_id]
         profile = self._constants.profile
-        leakage = profile.leakage_of(outcome)
+        leakage = profile.find_leakage(outcome)
         joules = outcome.energy_joules
         if outcome.decision is not None and (info := profile.variants[outcome.decision.variant]).has_energy:
             joules = info.joules(outcome.decision.cuts, profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit])

@@ -6,11 +6,11 @@ import hashlib
 
 import numpy as np
 
-from drlctl.envs.inputs import InputsConfig, perturbed_picture
+from drlctl.envs.inputs import InputsConfig, perturb_picture
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.cache.fingerprint import DIGEST_BYTES, Fingerprint
-from drlctl.runtime.inference.thumbnails import thumbnail
+from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.events import Inspect, Inspected
@@ -32,7 +32,7 @@ class Pictures:
         image: np.ndarray = self._examples.images[simulated_input.example]
         if simulated_input.picture >= 0:
             return image
-        return perturbed_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)
+        return perturb_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)
 
 
 class SimulatedInspector:
@@ -46,7 +46,7 @@ class SimulatedInspector:
         """The result of an inspection that starts at `started_at_s`."""
         payload = job.payload
         assert isinstance(payload, SimulatedPayload), "the inspector got a payload that is not simulated"
-        end_s = started_at_s + job.slowdown * self._seconds(job, payload)
+        end_s = started_at_s + job.slowdown * self._estimate_s(job, payload)
         needs_picture = job.sketcher is not None or job.thumbnail_side
         picture = pictures.picture(payload.simulated_input) if needs_picture else None
         fingerprint = None
@@ -55,7 +55,7 @@ class SimulatedInspector:
                 sketch = job.sketcher.sketch([picture])
             else:
                 sketch = None
-            fingerprint = Fingerprint(digest=_digest(payload), sketch=sketch)
+            fingerprint = Fingerprint(digest=_hash_payload(payload), sketch=sketch)
         return Inspected(
             request_id=job.request_id,
             payload=payload,
@@ -63,10 +63,10 @@ class SimulatedInspector:
             finished_at_s=end_s,
             at_s=end_s,
             fingerprint=fingerprint,
-            thumbnail=thumbnail(picture, job.thumbnail_side) if job.thumbnail_side and picture is not None else None,
+            thumbnail=make_thumbnail(picture, job.thumbnail_side) if job.thumbnail_side and picture is not None else None,
         )
 
-    def _seconds(self, job: Inspect, payload: SimulatedPayload) -> float:
+    def _estimate_s(self, job: Inspect, payload: SimulatedPayload) -> float:
         """The profiled duration: on the device by type of inspection, on edge and cloud by payload size.
 
         Profiles have no durations for the cloud, so those of the edge are used.
@@ -77,7 +77,7 @@ class SimulatedInspector:
         return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0)
 
 
-def _digest(payload: SimulatedPayload) -> bytes:
+def _hash_payload(payload: SimulatedPayload) -> bytes:
     """A digest that is equal for equal tensors in the same codec.  Raw inputs are the same for every variant."""
     content = f"{payload.simulated_input.picture} {payload.variant if payload.cut else ''} {payload.cut} {payload.codec}"
     return hashlib.blake2b(content.encode(), digest_size=DIGEST_BYTES).digest()

@@ -70,12 +70,12 @@ class SimulatedJob:
     def interrupt(self, until_s: float) -> None:
         """Pause local steps, because the device computes for requests from now until `until_s`."""
         self._busy_s = until_s = max(self._busy_s, until_s)
-        left_s = self._remaining_s(self._clock.now_s)
+        left_s = self._compute_remaining_s(self._clock.now_s)
         if left_s > 0:  # else they end right now, or there are none
             self._left_s = left_s
             self._resume(until_s)
 
-    def _remaining_s(self, at_s: float) -> float:
+    def _compute_remaining_s(self, at_s: float) -> float:
         return self._left_s - max(0.0, at_s - self._resumes_s)
 
     def _begin(self, drift: float) -> None:
@@ -89,8 +89,8 @@ class SimulatedJob:
             request_id=0, job="", client="", round=number, tau=tau, reply_within_s=0.0, num_rounds=number, loss=loss, drift=drift
         )
         self._view.begin(message, now_s)
-        self._left_s = float(rounds.work_s(_ALONE)[0])
-        self._others_at_s = self._others.last_arrival_s(rounds.up_bytes, now_s + self._left_s)
+        self._left_s = float(rounds.compute_work_s(_ALONE)[0])
+        self._others_at_s = self._others.compute_last_arrival_s(rounds.up_bytes, now_s + self._left_s)
         if self._left_s > 0:
             self._resume(max(self._busy_s, now_s))
 
@@ -135,6 +135,6 @@ class SimulatedJob:
         if self._left_s > 0:
             number = int(self.rounds.num_rounds[0])
             tau = int(self.rounds.tau_now[0])
-            done = math.floor(tau - self._remaining_s(at_s) / self._job.step_s + _ROUNDING)
+            done = math.floor(tau - self._compute_remaining_s(at_s) / self._job.step_s + _ROUNDING)
             self._view.advance(number, max(0, done))
         return self._view.view(at_s, self._connection.unacknowledged_bytes(self._sent_as) if self._sent_as is not None else 0)

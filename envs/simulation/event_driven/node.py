@@ -83,9 +83,9 @@ class SimulatedNode(VirtualNode):
     def handle(self, event: Event) -> None:
         """Handle an event.  The emulated links see each received message first, and report their progress before each Tick."""
         if isinstance(event, Received):
-            self.links.received(event)
+            self.links.note_message(event)
         elif isinstance(event, Tick):
-            for moving in self.links.moving(self.machine.node.peers.active, event.at_s):
+            for moving in self.links.report_moving(self.machine.node.peers.active, event.at_s):
                 super().handle(moving)
         super().handle(event)
 
@@ -99,7 +99,7 @@ class SimulatedNode(VirtualNode):
             case events.RunBatch():
                 self._compute(self._worker.compute_batch(instruction, now_s))
             case events.Inspect():
-                self._later(self._inspector.inspect(instruction, self._pictures, now_s))
+                self._schedule_event(self._inspector.inspect(instruction, self._pictures, now_s))
             case events.RestartLinks():
                 self.links.restart(instruction)
             case events.Connect():
@@ -114,16 +114,16 @@ class SimulatedNode(VirtualNode):
     def _compute(self, done: Event) -> None:
         if self.interrupt is not None:
             self.interrupt(done.at_s)
-        self._later(done)
+        self._schedule_event(done)
 
-    def _later(self, event: Event) -> None:
+    def _schedule_event(self, event: Event) -> None:
         self._clock.at(event.at_s, self.handle, event)
 
     def _deliver(self, send: Send) -> None:
         receiver = self.receivers.get((send.target, send.peer))
         if receiver is not None:
             node, source, peer = receiver
-            at_s = self.links.arrives_at_s(send, self._clock.now_s)
+            at_s = self.links.schedule_arrival_s(send, self._clock.now_s)
             self._clock.at(at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes)
         elif self.client is not None:
             self.client(send)

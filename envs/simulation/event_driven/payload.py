@@ -13,7 +13,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
-from drlctl.runtime.transport.frames import HEADER_BYTES, num_bytes, seal
+from drlctl.runtime.transport.frames import HEADER_BYTES, count_frame_bytes, seal
 
 
 @dataclass(slots=True)
@@ -58,18 +58,18 @@ class SimulatedPayloads:
             )
         key = variant, cut, codec
         if key not in self._known:
-            size = max(0, self.work_bytes(*key) - HEADER_BYTES)
+            size = max(0, self.get_work_bytes(*key) - HEADER_BYTES)
             self._known[key] = self._manifest.variants[variant].cuts[cut], (bytes(size),)
         specs, frames = self._known[key]
         return SimulatedPayload(specs=specs, codec=codec, frames=frames, simulated_input=simulated_input, variant=variant, cut=cut)
 
-    def work_bytes(self, variant: str, cut: int, codec: str) -> int:
+    def get_work_bytes(self, variant: str, cut: int, codec: str) -> int:
         """Size of a Work message on the wire, header included."""
         info = self._profile.variants[variant]
         sizes = info.codecs[codec].cut_bytes if codec in info.codecs else info.cut_bytes
         return sizes[cut]
 
-    def decode_s(self, payload: Payload, tier: Tier) -> float:
+    def estimate_decode_s(self, payload: Payload, tier: Tier) -> float:
         """Seconds to decode a picture file on this tier; 0 for other payloads."""
         if self._profile.files is None or not self._manifest.is_file(payload.specs):
             return 0.0
@@ -79,16 +79,16 @@ class SimulatedPayloads:
     def _is_file(self, cut: int, codec: str) -> bool:
         return self._profile.is_input(cut) and bool(self._file_bytes) and not is_for_pictures(codec)
 
-    def bytes_of(self, message: Message, payload: Payload) -> int:
+    def count_bytes(self, message: Message, payload: Payload) -> int:
         """Size of any message on the wire."""
         match message:
             case Work(decision=decision, stage=stage) if self._is_file(stage, decision.codec):
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):
-                return self.work_bytes(decision.variant, stage, decision.codec)
+                return self.get_work_bytes(decision.variant, stage, decision.codec)
             case Ping():  # a real probe grows by a byte or two with its sequence number
                 return PROBE_WIRE_BYTES
             case Result():
                 return self._profile.result_bytes
             case _:
-                return num_bytes(seal(message, payload))
+                return count_frame_bytes(seal(message, payload))

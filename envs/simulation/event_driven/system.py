@@ -36,14 +36,14 @@ class EventSystem:
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode with empty queues.  `tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._episode = EventEpisode(self._constants, seed, tau)
-        return self._next_step(self._episode)
+        return self._advance(self._episode)
 
     def execute(self, decision: Decision) -> SystemStep:
         """Execute a decision, and simulate until a request needs the next.  Raises InvalidDecision if the model cannot execute it."""
         if self._episode is None or self._request_id < 0:
             raise SystemFailure("no request awaits a decision; call reset first")
-        self._episode.decide(self._request_id, self._valid(decision))
-        return self._next_step(self._episode)
+        self._episode.decide(self._request_id, self._validate(decision))
+        return self._advance(self._episode)
 
     def close(self) -> None:
         """End the episode."""
@@ -61,9 +61,9 @@ class EventSystem:
 
         Requests without a decision end as if the device had refused them.  `tau`: the rule that sets the training job's tau.
         """
-        valid = {request_id: self._valid(decision) for request_id, decision in decisions.items()}
+        valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
         episode = EventEpisode(self._constants, seed, tau)
-        while (request := episode.next_request()) is not None:
+        while (request := episode.take_next_request()) is not None:
             request_id = request.observation.request_id
             if not request.needs_decision:
                 continue
@@ -74,15 +74,15 @@ class EventSystem:
         self.close()
         return episode.take_ended()
 
-    def _valid(self, decision: Decision) -> Decision:
+    def _validate(self, decision: Decision) -> Decision:
         """Return the decision, or raise InvalidDecision if the profiled model cannot execute it."""
         self.cost_model.find(decision)
         return decision
 
-    def _next_step(self, episode: EventEpisode) -> SystemStep:
-        request = episode.next_request()
+    def _advance(self, episode: EventEpisode) -> SystemStep:
+        request = episode.take_next_request()
         while request is not None and not request.needs_decision:
-            request = episode.next_request()
+            request = episode.take_next_request()
         self._request_id = request.observation.request_id if request is not None else -1
         if episode.job is None:
             loss_drop = 0.0

@@ -13,7 +13,7 @@ from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
-def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pictures) -> dict[str, SimulatedNode]:
+def build_simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pictures) -> dict[str, SimulatedNode]:
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
@@ -21,9 +21,9 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
     upward: dict[str, EmulatedLink] = {}
     for config in constants.configs:
         tier = config.tier
-        machine = build_machine(config, _equipment(constants, tier))
+        machine = build_machine(config, _build_equipment(constants, tier))
         links = EmulatedLinks(config, overheads_s, upward)
-        nodes[config.name] = SimulatedNode(clock, machine, links, constants.worker_of(config), constants.inspectors[tier], pictures)
+        nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), constants.inspectors[tier], pictures)
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
@@ -32,7 +32,7 @@ def simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pict
     return nodes
 
 
-def _equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
+def _build_equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
     profile = constants.profile
     manifests = [constants.manifests[tier]]
     return Equipment(
@@ -40,6 +40,6 @@ def _equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
         fixed_fractions=constants.fixed_fractions[tier],
         host_cores=constants.cores[tier].number,
         is_profiled=True,
-        bytes_of=constants.payloads.bytes_of,
+        bytes_of=constants.payloads.count_bytes,
         read=constants.answers.read,
     )

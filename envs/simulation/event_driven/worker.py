@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import right_answers
+from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.inference.batching import affine_batch_s
+from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.messages import Decision, Tier
 from drlctl.runtime.node.device.outcomes import read_answer
 from drlctl.runtime.profiling.profile import Profile
@@ -58,11 +58,11 @@ class KnownAnswers:
             return 0
         return int(self._labels[example])
 
-    def logits(self, decision: Decision, exit: int, example: int) -> Payload:
+    def get_logits(self, decision: Decision, exit: int, example: int) -> Payload:
         """The logits of an exit for an example with this decision."""
         key = decision, exit
         if key not in self._right:
-            self._right[key] = right_answers(self._profile, decision, exit, self._split).astype(bool).tolist()
+            self._right[key] = find_right_answers(self._profile, decision, exit, self._split).astype(bool).tolist()
         wrong = not self._right[key][example]
         return self._answers[(self.label(example) + wrong) % len(self._answers)]
 
@@ -93,8 +93,8 @@ class Worker:
 
     def compute(self, run: Run, started_at_s: float) -> Computed:
         """The result of a run that starts at `started_at_s`."""
-        cost = self._cost(run)
-        codec_s = cost.codec_s + self._payloads.decode_s(run.payload, self._tier)
+        cost = self._get_cost(run)
+        codec_s = cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
         slower = run.slowdown * (1.0 if run.is_alone else self._speedup)
         end_s = started_at_s + slower * cost.stages_s + slower * codec_s
         return self._computed(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
@@ -102,13 +102,15 @@ class Worker:
     def compute_batch(self, job: RunBatch, started_at_s: float) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
 
-        It takes the time of `affine_batch_s` for its first row, plus encoding and decoding of all rows.
+        It takes the time of `estimate_batch_s` for its first row, plus encoding and decoding of all rows.
         """
-        costs = [self._cost(row) for row in job.rows]
-        codec_s = sum(cost.codec_s + self._payloads.decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True))
+        costs = [self._get_cost(row) for row in job.rows]
+        codec_s = sum(
+            cost.codec_s + self._payloads.estimate_decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True)
+        )
         slower = job.rows[0].slowdown * (1.0 if job.rows[0].is_alone else self._speedup)
         codec_s *= slower
-        end_s = started_at_s + affine_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
+        end_s = started_at_s + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
         rows = tuple(
             self._computed(row, cost, started_at_s, end_s, codec_s, len(job.rows)) for row, cost in zip(job.rows, costs, strict=True)
         )
@@ -123,12 +125,12 @@ class Worker:
         if cost.exit is None:
             result = self._payloads.make(simulated_input, run.variant, run.stop, run.codec)
             if run.early and self._profile.models:
-                unsure = self._answers.logits(simulated_input.decision, run.early[-1], simulated_input.example)
+                unsure = self._answers.get_logits(simulated_input.decision, run.early[-1], simulated_input.example)
         else:
             decision = simulated_input.decision
             if self._tier == "device":  # which may compute a backup in place of the decision
                 decision = Decision(model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit)
-            result = self._answers.logits(decision, cost.exit, simulated_input.example)
+            result = self._answers.get_logits(decision, cost.exit, simulated_input.example)
         return Computed(
             request_id=run.request_id,
             payload=result,
@@ -142,7 +144,7 @@ class Worker:
             unsure=unsure,
         )
 
-    def _cost(self, run: Run) -> RunCost:
+    def _get_cost(self, run: Run) -> RunCost:
         payload = run.payload
         assert isinstance(payload, SimulatedPayload), "the worker got a payload that is not simulated"
         leaves = self._taken[run.variant][payload.simulated_input.example] if run.early else None

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from drlctl.experiments.output.palette import INK, OTHER_POLICIES, SOFT
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
 from drlctl.experiments.studies.fit.summary import FitSummary
 from drlctl.runtime.messages import AirSpec, RoundRecord
-from drlctl.runtime.training.aggregation.over_the_air import fade, upload_cost
+from drlctl.runtime.training.aggregation.over_the_air import compute_upload_cost, fade
 
 LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
 CLIENTS = (2, 4, 8, 16, 32, 64)
@@ -18,7 +18,7 @@ NUM_DRAWS = 200
 """Fading channels over which the modelled duration of ordinary uploads is averaged."""
 
 
-def accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:
+def draw_accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:
     """Test accuracy over the time after the first round, which includes starting, a line for each job."""
     figure = Figure(figsize=(COLUMN_INCHES, 2.6))
     axes = figure.subplots()
@@ -26,11 +26,11 @@ def accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:
         shown = [(record.at_s - records[0].at_s, 100 * record.accuracy) for record in records if record.accuracy is not None]
         axes.plot(*zip(*shown, strict=True), color=colour, linestyle=dash, linewidth=1.2, label=name)
     axes.set(xlabel="time after the first round, s", ylabel="test accuracy, %")
-    legend_below(figure, *axes.get_legend_handles_labels())
+    add_legend_below(figure, *axes.get_legend_handles_labels())
     return figure
 
 
-def over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
+def draw_over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
     """Accuracy over the signal-to-noise ratio beside FedAvg's, and the MODELLED upload of a round over the number of clients."""
     figure = Figure(figsize=(COLUMN_INCHES, 2.4))
     left, right = figure.subplots(1, 2)
@@ -41,20 +41,22 @@ def over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
     left.set(xlabel="signal to noise, dB", ylabel="test accuracy, %", title="accuracy")
     highest = max(jobs, key=lambda one: one.snr_db or 0.0)
     assert highest.air is not None
-    air_s, ordinary_s = zip(*(upload_times(count, highest.air.num_values, highest.snr_db or 0.0) for count in CLIENTS), strict=True)
+    air_s, ordinary_s = zip(
+        *(estimate_upload_times(count, highest.air.num_values, highest.snr_db or 0.0) for count in CLIENTS), strict=True
+    )
     lines = [right.plot(CLIENTS, air_s, color=INK, linewidth=1.2)[0]]
     lines += right.plot(CLIENTS, ordinary_s, color=SOFT, linestyle="--", linewidth=1.2)
     right.set(xscale="log", yscale="log", xlabel="clients", ylabel="s per round", title=f"upload, {highest.snr_db:g} dB")
     right.set_xticks(CLIENTS[::2], [str(count) for count in CLIENTS[::2]])
     right.minorticks_off()
     right.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
-    legend_below(figure, lines, ["over the air (modelled)", "FedAvg, ordinary uploads (time modelled)"])
+    add_legend_below(figure, lines, ["over the air (modelled)", "FedAvg, ordinary uploads (time modelled)"])
     return figure
 
 
-def upload_times(num_clients: int, num_values: int, snr_db: float) -> tuple[float, float]:
+def estimate_upload_times(num_clients: int, num_values: int, snr_db: float) -> tuple[float, float]:
     """MODELLED seconds of a round's uploads: over the air, and one after another on the same band.  Means over fading channels."""
     spec = AirSpec(snr_db=snr_db)
     rng = np.random.default_rng(0)
-    costs = [upload_cost(spec, num_values, *fade(num_clients, rng)) for _ in range(NUM_DRAWS)]
+    costs = [compute_upload_cost(spec, num_values, *fade(num_clients, rng)) for _ in range(NUM_DRAWS)]
     return float(np.mean([cost.upload_s for cost in costs])), float(np.mean([cost.ordinary_s for cost in costs]))

@@ -51,28 +51,28 @@ LEGEND = (
 AIR_LEGEND = ("(modelled air)", "the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates")
 
 
-def fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
+def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
     """The report of a run.  `rounds` by job are only for the figures."""
     compared = run.jobs if run.version is None else (run.version,)
     return Report(
         "Training on the nodes",
         [
-            Section("", [Text(run.emulated, "soft"), *_plots(run.jobs, rounds)]),
-            Section("Jobs", [fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(missing_jobs(run), "list")]),
-            *(Section("Accuracy on held-back data", [comparison_grid(one.comparison)]) for one in compared if one.comparison.changes),
+            Section("", [Text(run.emulated, "soft"), *_make_plots(run.jobs, rounds)]),
+            Section("Jobs", [make_fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(describe_missing_jobs(run), "list")]),
+            *(Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)]) for one in compared if one.comparison.changes),
             *([Section("New version", [Text((run.version.describe(), *run.version.notes))])] if run.version is not None else []),
             Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
         ],
     )
 
 
-def fit_grid(jobs: Sequence[FitSummary]) -> Grid:
+def make_fit_grid(jobs: Sequence[FitSummary]) -> Grid:
     """A row for each job."""
-    rows = tuple((_label(job), *(cell(job) for cell in COLUMNS.values())) for job in jobs)
+    rows = tuple((_format_label(job), *(cell(job) for cell in COLUMNS.values())) for job in jobs)
     return Grid(name="jobs", header=("job", *COLUMNS), rows=rows)
 
 
-def comparison_grid(comparison: VersionComparison) -> Grid:
+def make_comparison_grid(comparison: VersionComparison) -> Grid:
     """A row for all held-back examples, for each class, and for each client."""
     rows = tuple(
         (
@@ -88,7 +88,7 @@ def comparison_grid(comparison: VersionComparison) -> Grid:
     return Grid(name="held-back", header=("group", "held back", "before", "after", "change, 95 % interval", "harm"), rows=rows)
 
 
-def missing_jobs(run: FitRun) -> list[str]:
+def describe_missing_jobs(run: FitRun) -> list[str]:
     """Lines about what is missing: jobs that were refused or failed, clients or attempts that rounds left out, and unfinished jobs."""
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
     lines += [f"{job.name}: {count} of {job.rounds} rounds went without {what}" for job in run.jobs for what, count in job.left_out.items()]
@@ -97,7 +97,7 @@ def missing_jobs(run: FitRun) -> list[str]:
     return lines
 
 
-def _label(job: FitSummary) -> str:
+def _format_label(job: FitSummary) -> str:
     if job.air is not None:
         return f"{job.name} (modelled air)"
     if job.secure_aggregation and "secure" not in job.name:
@@ -105,28 +105,28 @@ def _label(job: FitSummary) -> str:
     return job.name
 
 
-def _plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:
+def _make_plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:
     federated = next((job for job in jobs if job.name == FEDERATED), None)
     if federated is None or federated.accuracy is None:
         return []
 
-    def stragglers() -> Figure | None:
-        from drlctl.experiments.studies.fit.figures import accuracy_over_time
+    def draw_stragglers() -> Figure | None:
+        from drlctl.experiments.studies.fit.figures import draw_accuracy_over_time
 
         names = [job.name for job in jobs if job.stragglers and job.name in rounds]
         if names:
-            return accuracy_over_time({name: rounds[name] for name in (FEDERATED, *names)})
+            return draw_accuracy_over_time({name: rounds[name] for name in (FEDERATED, *names)})
         return None
 
-    def air() -> Figure | None:
-        from drlctl.experiments.studies.fit.figures import over_the_air
+    def draw_air() -> Figure | None:
+        from drlctl.experiments.studies.fit.figures import draw_over_the_air
 
         sent = [job for job in jobs if job.air is not None]
         if sent:
-            return over_the_air(sent, federated)
+            return draw_over_the_air(sent, federated)
         return None
 
     return [
-        Plot(name="stragglers", title="Gradient coding and its alternatives", caption=STRAGGLERS, draw=stragglers),
-        Plot(name="over-the-air", title="Over-the-air aggregation (modelled)", caption=AIR, draw=air),
+        Plot(name="stragglers", title="Gradient coding and its alternatives", caption=STRAGGLERS, draw=draw_stragglers),
+        Plot(name="over-the-air", title="Over-the-air aggregation (modelled)", caption=AIR, draw=draw_air),
     ]

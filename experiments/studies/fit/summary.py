@@ -103,7 +103,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
         accuracy=records[-1].accuracy,
         best_accuracy=max(accuracies, default=None),
         loss=records[-1].loss,
-        reached=_reached(job, records),
+        reached=_find_reached(job, records),
         compute_s=math.fsum(record.compute_s for record in records),
         transfer_s=math.fsum(record.transfer_s for record in records),
         waiting_s=math.fsum(record.waiting_s for record in records),
@@ -118,7 +118,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
         masking_s=math.fsum(cost.exchange_s + cost.reveal_s for cost in costs),
         epsilon=records[-1].epsilon,
         stragglers=f"{job.stragglers.rule} {job.stragglers.tolerated}" if job.stragglers is not None else "",
-        air=_mean_air([record.air for record in records if record.air is not None]),
+        air=_average_air_cost([record.air for record in records if record.air is not None]),
         snr_db=job.air.snr_db if job.air is not None else None,
         missing=sum(len(record.missing) for record in records),
         refused=sum(sum(record.refused.values()) for record in records),
@@ -133,7 +133,7 @@ def explain_left_out(record: RoundRecord) -> dict[str, str]:
     return dict.fromkeys(record.missing, SILENT) | record.left_out
 
 
-def _mean_air(costs: Sequence[AirCost]) -> AirCost | None:
+def _average_air_cost(costs: Sequence[AirCost]) -> AirCost | None:
     if not costs:
         return None
     return AirCost(
@@ -144,7 +144,7 @@ def _mean_air(costs: Sequence[AirCost]) -> AirCost | None:
     )
 
 
-def _reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
+def _find_reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
     accuracies = [record.accuracy for record in records if record.accuracy is not None]
     if not accuracies:
         return None

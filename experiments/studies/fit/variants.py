@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from drlctl.envs.job_config import fixed_tau
-from drlctl.runtime.errors import InvalidInput, unknown_name
+from drlctl.envs.job_config import make_fixed_tau
+from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import (
     MIN_HIDDEN,
     AirSpec,
@@ -44,21 +44,21 @@ EDGES_BETWEEN = ("hierarchical", "split")
 
 def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
     """Plain federated learning and the variants with these names; all without a name.  Raises InvalidInput for an unknown one."""
-    known = {job.name: job for job in every_variant(base)}
+    known = {job.name: job for job in make_all_variants(base)}
     for name in names:
         if name not in known:
-            raise InvalidInput(unknown_name("technique for this job", name, known))
+            raise InvalidInput(describe_unknown_name("technique for this job", name, known))
     return [job for name, job in known.items() if not names or name in ("federated", *names)]
 
 
-def every_variant(base: FitJob) -> tuple[FitJob, ...]:
+def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
     """The base job as `federated`, then its variants.  All have the same number of local steps, so a job with tau 1 has more rounds."""
     fixed = msgspec.structs.replace(
-        base, tau=fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None
+        base, tau=make_fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None
     )
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
-        "federated, tau 1": {"tau": fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},
+        "federated, tau 1": {"tau": make_fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},
         "federated, adaptive tau": {"tau": msgspec.structs.replace(base.tau, rule="adaptive", tau=1), "privacy": None, **OPEN},
         "hierarchical": {
             "architecture": "hierarchical",
@@ -69,7 +69,7 @@ def every_variant(base: FitJob) -> tuple[FitJob, ...]:
             "compressor": "identity" if base.compressor.startswith("dgc") else base.compressor,
         },
         **({} if base.data.private else {"centralised": {"architecture": "centralised", **WITHOUT_UPDATES}}),
-        "split": {"architecture": "split", "cut": base.cut or 1, "local": _plain(base.local), **WITHOUT_UPDATES},
+        "split": {"architecture": "split", "cut": base.cut or 1, "local": _simplify_local(base.local), **WITHOUT_UPDATES},
         "local": {"architecture": "local", **WITHOUT_UPDATES},
         "gossip": {"architecture": "gossip", **WITHOUT_UPDATES},
         "gossip on a ring": {"architecture": "gossip", "peers": "ring", **WITHOUT_UPDATES},
@@ -86,7 +86,7 @@ def every_variant(base: FitJob) -> tuple[FitJob, ...]:
             "aggregator": "fedavg",
             **OPEN,
         },
-        **_computation_aware(base),
+        **_list_computation_aware(base),
     }
     return tuple(
         msgspec.structs.replace(fixed, name=name.replace(" ", "-").replace(",", ""), **changes)
@@ -95,7 +95,7 @@ def every_variant(base: FitJob) -> tuple[FitJob, ...]:
     )
 
 
-def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
+def _list_computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
     """Rounds that do not wait for the slowest client, and over-the-air aggregation.  Private data have no copies."""
     plain = {**SECURE, "secure_aggregation": False, "local": msgspec.structs.replace(base.local, momentum=0.0)}
     rules = {"slowest left out": "leave_out", "backup copies": "backup", "gradient coding": "coded"}
@@ -113,6 +113,6 @@ def _computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
     }
 
 
-def _plain(local: LocalSpec) -> LocalSpec:
+def _simplify_local(local: LocalSpec) -> LocalSpec:
     """Turn off the proximal term and gradient clipping, which need the gradient of the whole network."""
     return msgspec.structs.replace(local, proximal=0.0, max_gradient_norm=0.0)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.columns import results_of
+from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.results.metrics import Figures, measure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.fit.summary import FitSummary
@@ -15,7 +15,7 @@ from drlctl.experiments.studies.levels.scale import VARIANT, Level
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.profiling.profile import tier_stages
+from drlctl.runtime.profiling.profile import list_tier_stages
 
 
 class Measures(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +59,7 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Lowest and highest accuracy over the devices' networks; equal if all have the same network."""
 
 
-def training_measures(summary: FitSummary) -> Measures:
+def measure_training(summary: FitSummary) -> Measures:
     """The measurements of a training job."""
     return Measures(
         offloaded_bytes=float(summary.uplink_up_bytes),
@@ -73,12 +73,12 @@ def training_measures(summary: FitSummary) -> Measures:
     )
 
 
-def inference_measures(records: Sequence[Record]) -> Measures:
+def measure_inference(records: Sequence[Record]) -> Measures:
     """The measurements of a level's requests; times are those of answered ones.  Raises InvalidInput if none was answered."""
     answered = [record.breakdown for record in records if not record.failed]
     if not answered:
         raise InvalidInput(f"no request was answered: {records[0].message or records[0].status}")
-    figures = Figures(**measure(results_of(records), Figures))
+    figures = Figures(**measure(tabulate_records(records), Figures))
     return Measures(
         offloaded_bytes=figures.uplink_bytes_mean,
         num_links=(figures.uplink_bytes_mean > 0) + (figures.wan_bytes_mean > 0),
@@ -94,17 +94,17 @@ def inference_measures(records: Sequence[Record]) -> Measures:
 def summarise_level(
     level: Level, job: FitJob, trained: FitSummary, networks: Sequence[Manifest], records: Sequence[Record]
 ) -> LevelSummary:
-    """The results of a level from its training job, the networks that it trained, and its requests.  Raises as `inference_measures`."""
-    figures = Figures(**measure(results_of(records), Figures))
+    """The results of a level from its training job, the networks that it trained, and its requests.  Raises as `measure_inference`."""
+    figures = Figures(**measure(tabulate_records(records), Figures))
     accuracies = [manifest.variants[VARIANT].accuracy["test"][-1] for manifest in networks]
     decision = records[0].decision
     return LevelSummary(
         key=level.key,
         name=level.name,
         trained=job.architecture if job.architecture == "local" else f"{job.architecture}, server on the {job.root}",
-        placement=_stages_by_tier(decision.cuts, networks[0].num_stages) if decision is not None else "",
-        training=training_measures(trained),
-        inference=inference_measures(records),
+        placement=_format_stages(decision.cuts, networks[0].num_stages) if decision is not None else "",
+        training=measure_training(trained),
+        inference=measure_inference(records),
         latency_s=figures.latency_p50_s,
         requests=figures.requests,
         failed=figures.failed or 0,
@@ -113,6 +113,6 @@ def summarise_level(
     )
 
 
-def _stages_by_tier(cuts: tuple[int, int], end: int) -> str:
+def _format_stages(cuts: tuple[int, int], end: int) -> str:
     """Describe which stages each tier runs, such as `edge [0,2) cloud [2,3)`."""
-    return " ".join(f"{tier} [{start},{stop})" for tier, start, stop in tier_stages(cuts, end) if start < stop)
+    return " ".join(f"{tier} [{start},{stop})" for tier, start, stop in list_tier_stages(cuts, end) if start < stop)

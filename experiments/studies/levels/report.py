@@ -43,29 +43,29 @@ class LevelsRun(msgspec.Struct, frozen=True, kw_only=True):
     """Remarks on the figures."""
 
 
-def level_report(run: LevelsRun) -> Report:
+def make_level_report(run: LevelsRun) -> Report:
     """The report of a run."""
     return Report(
         "Levels of edge intelligence",
         [
             Section("", [Text([run.info, *run.emulated], "soft")]),
-            Section("Measurements", [level_grid(run.levels), Sheet("levels", run.levels)]),
+            Section("Measurements", [make_level_grid(run.levels), Sheet("levels", run.levels)]),
             Section("Levels and columns", [Facts(LEGEND)]),
             Section("Notes", [Text(run.notes, "list")]),
         ],
     )
 
 
-def level_grid(summaries: Sequence[LevelSummary]) -> Grid:
+def make_level_grid(summaries: Sequence[LevelSummary]) -> Grid:
     """Two rows for each level."""
     rows = []
     for one in summaries:
-        rows.append(_row(one.key, "training", one.training, one.trained))
-        rows.append(_row(one.key, "inference", one.inference, one.placement))
+        rows.append(_format_row(one.key, "training", one.training, one.trained))
+        rows.append(_format_row(one.key, "inference", one.inference, one.placement))
     return Grid(name="levels", header=("level", "accuracy", *COLUMNS, "how"), rows=tuple(rows), prose="how")
 
 
-def _row(key: str, part: str, measures: Measures, how: str) -> tuple[str, ...]:
+def _format_row(key: str, part: str, measures: Measures, how: str) -> tuple[str, ...]:
     cells = (format_measure(part, quantity, getattr(measures, quantity)) for quantity in COLUMNS.values())
     return (f"{key}: {part}", f"{measures.accuracy:.1%}" if measures.accuracy is not None else "", *cells, how)
 

@@ -59,7 +59,7 @@ LEVELS = (
 )
 
 
-def training_jobs(base: FitJob) -> dict[Place, FitJob]:
+def make_training_jobs(base: FitJob) -> dict[Place, FitJob]:
     """A training job for each place, with the same network, data and number of local steps.
 
     The techniques of federated rounds, such as compression and adaptive tau, are off, because not every place has updates.  No job
@@ -90,22 +90,22 @@ def training_jobs(base: FitJob) -> dict[Place, FitJob]:
     }
 
 
-def at_fixed_pace(topology: Topology, full_model_s: float) -> Topology:
+def fix_slowdowns(topology: Topology, full_model_s: float) -> Topology:
     """The topology with one edge, a fixed slowdown per tier, and without caches, filters, batching and tenants.
 
     `full_model_s`: reference time of the full model, seconds.  A tier whose speed is given for that model gets the same slowdown for
     training and for every other model.
     """
-    bare = topology.without_reuse().without_sharing()
+    bare = topology.strip_reuse().strip_sharing()
 
-    def pace(tier: Tier) -> object:
+    def fix_slowdown(tier: Tier) -> object:
         config = bare.tier(tier)
-        return msgspec.structs.replace(config, slowdown=config.slowdown_for(full_model_s), full_model_s=None)
+        return msgspec.structs.replace(config, slowdown=config.compute_slowdown(full_model_s), full_model_s=None)
 
-    return msgspec.structs.replace(bare, **{tier: pace(tier) for tier in TIERS})
+    return msgspec.structs.replace(bare, **{tier: fix_slowdown(tier) for tier in TIERS})
 
 
-def allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
+def list_allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
     """The cuts (p, q) of a place.  With cloud-edge inference, device or edge runs the first stages, and the cloud the others."""
     end = num_stages
     match place:
@@ -119,30 +119,30 @@ def allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
             return [(end, end)]
 
 
-def placement(place: Place, manifest: Manifest, variant: str, topology: Topology) -> Decision:
+def choose_placement(place: Place, manifest: Manifest, variant: str, topology: Topology) -> Decision:
     """The decision of a place with the lowest predicted latency on idle links: full model, no codec.
 
     Raises InvalidModel for a model of one stage, which cannot be cut between edge and cloud.
     """
-    if not allowed_cuts(place, manifest.num_stages):
+    if not list_allowed_cuts(place, manifest.num_stages):
         raise InvalidModel(f"{manifest.model!r} has one stage and cannot be cut between edge and cloud; choose a deeper network")
     decisions = [
         Decision(model=manifest.model, variant=variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
-        for cuts in allowed_cuts(place, manifest.num_stages)
+        for cuts in list_allowed_cuts(place, manifest.num_stages)
     ]
-    return min(decisions, key=lambda decision: predicted_s(manifest, decision, topology))
+    return min(decisions, key=lambda decision: predict_latency_s(manifest, decision, topology))
 
 
-def predicted_s(manifest: Manifest, decision: Decision, topology: Topology) -> float:
+def predict_latency_s(manifest: Manifest, decision: Decision, topology: Topology) -> float:
     """Latency without queues, seconds: computing at each tier's slowdown, sending the tensors, and link delays both ways."""
     info = manifest.variants[decision.variant]
     end = manifest.end(decision)
     seconds = sum(topology.tier(tier).slowdown * manifest.expected_s(decision, tier) for tier in TIERS)
     for name, link, cut in zip(("uplink", "wan"), (topology.uplink, topology.wan), decision.cuts, strict=True):
         if cut < end and link.emulated:
-            seconds += info.cut_bytes(cut) / _mean_rate(link, name) + 2 * link.delay_s
+            seconds += info.count_cut_bytes(cut) / _estimate_mean_rate(link, name) + 2 * link.delay_s
     return seconds
 
 
-def _mean_rate(link: LinkConfig, name: str) -> float:
+def _estimate_mean_rate(link: LinkConfig, name: str) -> float:
     return float(draw_trace(link.rate, 0, name, "up").mean())

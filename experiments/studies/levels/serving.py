@@ -14,17 +14,17 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.objective import cost_terms
+from drlctl.envs.objective import compute_cost_terms
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.running.device_session import device_session
-from drlctl.experiments.running.make_records import record_of
-from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Level, Place, placement
+from drlctl.experiments.running.device_session import open_device_session
+from drlctl.experiments.running.make_records import build_record
+from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Level, Place, choose_placement
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome
-from drlctl.runtime.profiling.profiler import cut_leakage
+from drlctl.runtime.profiling.profiler import measure_leakage
 from drlctl.runtime.progress import Progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
@@ -56,7 +56,7 @@ def serve_levels(
     directories = dict.fromkeys(directory for group in networks.values() for directory in group)
     common = {"run": folder.path.name, "scenario": scenario.name, "system": "live", "seed": scenario.fit.seed}
     records = []
-    with device_session(scenario.topology, directories) as session, RecordWriter(folder.records) as writer:
+    with open_device_session(scenario.topology, directories) as session, RecordWriter(folder.records) as writer:
         for placed in (each for group in placements.values() for each in group):
             _infer(session, placed, examples.images[0], examples.labels[0])  # warm-up
         start_s = time.perf_counter()
@@ -67,18 +67,18 @@ def serve_levels(
                 placed = placements[level][request % len(placements[level])]
                 own = {"policy": level.key, "request_id": request, "example": example, "arrival_s": time.perf_counter() - start_s}
                 outcome = _infer(session, placed, examples.images[example], examples.labels[example])
-                records.append(record_of(outcome, cost_terms(scenario.objective, outcome), **common, **own))
+                records.append(build_record(outcome, compute_cost_terms(scenario.objective, outcome), **common, **own))
                 writer.write(records[-1:])
     return records
 
 
 def _place(level: Level, network: Path, topology: Topology) -> _Placement:
     engine = Engine(network)
-    decision = placement(level.inference, engine.manifest, VARIANT, topology)
+    decision = choose_placement(level.inference, engine.manifest, VARIANT, topology)
     cut = decision.cuts[0]
     if cut >= engine.manifest.end(decision):
         return _Placement(decision, 0.0)
-    return _Placement(decision, 1.0 if cut == 0 else cut_leakage(engine, network, VARIANT)[cut])
+    return _Placement(decision, 1.0 if cut == 0 else measure_leakage(engine, network, VARIANT)[cut])
 
 
 def _infer(session: Session, placed: _Placement, image: np.ndarray, label: int) -> Outcome:

@@ -10,24 +10,24 @@ import msgspec
 from drlctl.agents.policy import Policy
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import System
-from drlctl.experiments.results.columns import by_arm
+from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import RecordWriter, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.evaluate import EpisodeFailure, evaluate
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy
-from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_failures, load_summary
 from drlctl.runtime.files import write_json
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 
 
 class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """The policies of an evaluation and their systems."""
 
     scenario: Scenario
-    """The scenario, with the episode length that `for_evaluation` sets."""
+    """The scenario, with the episode length that `adapt_for_evaluation` sets."""
     policies: Mapping[str, EvaluatedPolicy]
     make_system: Callable[[], System]
     simulated_policies: Mapping[str, EvaluatedPolicy] = {}
@@ -40,7 +40,7 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """The heuristic that costs least in other episodes, to compare the learned policy with; None: the cheapest in this evaluation."""
 
 
-def compare(matchup: Matchup, folder: RunFolder, progress: Progress = silent) -> Summary:
+def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_progress) -> Summary:
     """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl and summary.json into its folder.
 
     Failed episodes are in `Summary.failures`.  Raises InvalidInput if all failed, OSError if the folder cannot be written, and the
@@ -73,7 +73,7 @@ def summarise_run(folder: RunFolder) -> Summary:
 
 def _sum_up(folder: RunFolder, failures: tuple[EpisodeFailure, ...]) -> Summary:
     records = read_records(folder.records)
-    gap = sim_to_live(records, by_arm(read_records(folder.simulated)) if folder.simulated.exists() else {})
-    summary = summarise(folder.load_info(), folder.load_scenario(), by_arm(records), records=records, gap=gap, failures=failures)
+    gap = compare_sim_to_live(records, tabulate_arms(read_records(folder.simulated)) if folder.simulated.exists() else {})
+    summary = summarise(folder.load_info(), folder.load_scenario(), tabulate_arms(records), records=records, gap=gap, failures=failures)
     write_json(folder.summary, summary)
     return summary

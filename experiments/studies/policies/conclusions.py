@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from drlctl.envs.simulation.supported import left_out_notice
-from drlctl.experiments.results.metrics import COST, metrics_in
-from drlctl.experiments.studies.policies.summary import HeadToHead, Summary, heuristics_among
+from drlctl.envs.simulation.supported import describe_unmodelled
+from drlctl.experiments.results.metrics import COST, list_metrics
+from drlctl.experiments.studies.policies.summary import HeadToHead, Summary, select_heuristics
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
 
@@ -38,34 +38,34 @@ def conclude(summary: Summary) -> Conclusions:
     if summary.comparison is None:
         points = []
     else:
-        points = [*_against_the_best(summary.comparison), *_metrics(summary)]
-    verdicts = policies_by_verdict(summary).items()
+        points = [*_compare_with_best(summary.comparison), *_compare_metrics(summary)]
+    verdicts = group_by_verdict(summary).items()
     return Conclusions(
-        headline=_headline(summary),
+        headline=_write_headline(summary),
         differences=tuple(f"{VERDICTS[verdict]} {summary.reference}: {'; '.join(names)}" for verdict, names in verdicts if names),
         wins=tuple(text for is_win, text in points if is_win),
         losses=tuple(text for is_win, text in points if not is_win),
-        caveats=tuple(_caveats(summary)),
+        caveats=tuple(_list_caveats(summary)),
     )
 
 
-def policies_by_verdict(summary: Summary) -> dict[str, list[str]]:
+def group_by_verdict(summary: Summary) -> dict[str, list[str]]:
     """Each key of `VERDICTS` -> the policies with that verdict against the reference, cheapest first."""
     policies = summary.policies.items()
     return {verdict: [name for name, one in policies if one.difference and one.difference.verdict == verdict] for verdict in VERDICTS}
 
 
-def disturbances(summary: Summary) -> list[str]:
+def list_disturbances(summary: Summary) -> list[str]:
     """The names of the disturbances of a live run, which the caveats explain."""
     found = {
         "steal time": any(is_disturbed(policy.host_steal_max) for policy in summary.policies.values()),
-        "late decisions": bool(fallback_notice(summary)),
+        "late decisions": bool(describe_fallbacks(summary)),
         "failed episodes": bool(summary.failures),
     }
     return [name for name, has_occurred in found.items() if has_occurred]
 
 
-def host_notice(summary: Summary) -> list[str]:
+def describe_steal_time(summary: Summary) -> list[str]:
     """Sentences about steal time: the measures against it, and the policies that it disturbed nevertheless."""
     notices = [NOTICE] if summary.kept_awake else []
     num_repeated = sum(policy.episodes_repeated for policy in summary.policies.values())
@@ -86,7 +86,7 @@ def host_notice(summary: Summary) -> list[str]:
     ]
 
 
-def seeds_notice(summary: Summary) -> list[str]:
+def describe_few_seeds(summary: Summary) -> list[str]:
     """A warning about wide intervals if the run has fewer than `ENOUGH_SEEDS` seeds."""
     num = len(summary.seeds)
     if num >= ENOUGH_SEEDS:
@@ -97,7 +97,7 @@ def seeds_notice(summary: Summary) -> list[str]:
     ]
 
 
-def fallback_notice(summary: Summary) -> list[str]:
+def describe_fallbacks(summary: Summary) -> list[str]:
     """A sentence about the policies that decided less than `OWN_SHARE` of their live requests themselves."""
     shares = {name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()}
     affected = [f"{share:.0%} of {name}'s" for name, share in shares.items() if 1 - share < OWN_SHARE]
@@ -108,7 +108,7 @@ def fallback_notice(summary: Summary) -> list[str]:
     ]
 
 
-def lost_episodes(summary: Summary) -> list[str]:
+def describe_lost_episodes(summary: Summary) -> list[str]:
     """Describe the failed episodes: one line for each policy and error, with the seeds."""
     seeds: dict[tuple[str, str], list[str]] = {}
     for failure in summary.failures:
@@ -116,12 +116,12 @@ def lost_episodes(summary: Summary) -> list[str]:
     return [f"{policy}, seed{'s' if len(lost) > 1 else ''} {', '.join(lost)}: {error}" for (policy, error), lost in seeds.items()]
 
 
-def _headline(summary: Summary) -> str:
+def _write_headline(summary: Summary) -> str:
     comparison = summary.comparison
     if comparison is None:
         best, policy = next(iter(summary.policies.items()))
         cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
-        if summary.learned is not None and heuristics_among(summary.policies, summary.learned):
+        if summary.learned is not None and select_heuristics(summary.policies, summary.learned):
             return f"{cheapest}; there are too few common episodes to compare {summary.learned} with the others."
         return f"{cheapest}."
     verdict = comparison.difference.verdict
@@ -132,7 +132,7 @@ def _headline(summary: Summary) -> str:
     return headline
 
 
-def _against_the_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
+def _compare_with_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
     """Compare the learned policy with the best heuristic at each load and by episodes won.  Yields (whether it wins, sentence)."""
     for row in comparison.by_load:
         load = f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s)"
@@ -144,17 +144,17 @@ def _against_the_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
         yield True, f"cheaper than {comparison.reference} in each of the {comparison.episodes} episodes"
 
 
-def _metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
+def _compare_metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
     """Compare the learned policy with each metric's best heuristic, whatever that costs.  Yields (whether it wins, sentence)."""
-    heuristics = heuristics_among(summary.policies, summary.learned)
-    for metric in metrics_in("conclusions"):
+    heuristics = select_heuristics(summary.policies, summary.learned)
+    for metric in list_metrics("conclusions"):
         values = {name: value for name in heuristics if (value := getattr(summary.policies[name], metric.key)) is not None}
         mine = getattr(summary.policies[str(summary.learned)], metric.key)
         if mine is None or not values:
             continue
         best = (max if metric.better == "more" else min)(values, key=values.__getitem__)
-        ours = metric.phrase(mine)
-        theirs = metric.phrase(values[best])
+        ours = metric.format_phrase(mine)
+        theirs = metric.format_phrase(values[best])
         if ours == theirs:
             continue
         if (mine > values[best]) == (metric.better == "more"):
@@ -163,14 +163,20 @@ def _metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
             yield False, f"{metric.name}: {ours}, {best} {theirs} (at a cost of {COST.write(summary.policies[best].cost_mean)} a request)"
 
 
-def _caveats(summary: Summary) -> list[str]:
-    caveats = [*seeds_notice(summary), *fallback_notice(summary), *host_notice(summary), *summary.emulation, *summary.modelled]
-    caveats += [*summary.nodes, *left_out_notice(summary.not_modelled)]
+def _list_caveats(summary: Summary) -> list[str]:
+    caveats = [
+        *describe_few_seeds(summary),
+        *describe_fallbacks(summary),
+        *describe_steal_time(summary),
+        *summary.emulation,
+        *summary.modelled,
+    ]
+    caveats += [*summary.nodes, *describe_unmodelled(summary.not_modelled)]
     if summary.simulator is not None:
         caveats.insert(0, f"SIMULATED: all policies ran in the {summary.simulator} simulator; the intervals do not include its error")
     if summary.learned is not None and summary.policies[summary.learned].trainings == 1:
         caveats.append(f"{summary.learned} is one training; another training seed gives another policy")
-    caveats += [f"INCOMPLETE: {line}" for line in lost_episodes(summary)]
+    caveats += [f"INCOMPLETE: {line}" for line in describe_lost_episodes(summary)]
     incomplete = [name for name, policy in summary.policies.items() if policy.episodes != len(summary.seeds)]
     if incomplete:
         caveats.append(f"episodes are missing, so the means of these policies are not comparable: {', '.join(incomplete)}")

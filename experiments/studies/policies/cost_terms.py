@@ -27,7 +27,7 @@ _WORDS = {
 }
 
 
-def term_label(term: str) -> str:
+def get_term_label(term: str) -> str:
     """The label of a cost term in figures."""
     if term == TRAINING_TERM:
         return "training job"
@@ -36,7 +36,7 @@ def term_label(term: str) -> str:
     return term
 
 
-def cost_definition(objective: Objective) -> str:
+def format_cost_definition(objective: Objective) -> str:
     """The cost in words, such as `4 per second of latency + 1 for a missed deadline + ...`.  Terms with weight 0 are left out."""
     terms = []
     for name, term in TERMS.items():

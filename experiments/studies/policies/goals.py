@@ -83,7 +83,7 @@ def _list_cells(row: GoalRow, given: GoalRow) -> tuple[str, ...]:
 
 
 def _draw(rows: Sequence[GoalRow]) -> Figure | None:
-    from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below, plain_log
+    from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below, label_log_axis
 
     figure = Figure(figsize=(COLUMN_INCHES, 3.2))
     latency, misses = figure.subplots(2, sharex=True)
@@ -96,6 +96,6 @@ def _draw(rows: Sequence[GoalRow]) -> Figure | None:
         return None
     latency.set(ylabel="latency, ms")
     misses.set(xlabel="budget, as a multiple of the given one", ylabel="missed, %", xscale="log", ylim=(0, None))
-    plain_log(misses.xaxis)
-    legend_below(figure, *latency.get_legend_handles_labels())
+    label_log_axis(misses.xaxis)
+    add_legend_below(figure, *latency.get_legend_handles_labels())
     return figure

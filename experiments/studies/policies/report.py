@@ -10,19 +10,25 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import left_out_notice
+from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.output.report import Block, Facts, Plot, Report, Section, Sheet, Text
-from drlctl.experiments.results.metrics import metrics_in
+from drlctl.experiments.results.metrics import list_metrics
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.sim_to_live import SimToLive
-from drlctl.experiments.studies.policies.conclusions import conclude, fallback_notice, host_notice, lost_episodes, seeds_notice
-from drlctl.experiments.studies.policies.cost_terms import cost_definition
+from drlctl.experiments.studies.policies.conclusions import (
+    conclude,
+    describe_fallbacks,
+    describe_few_seeds,
+    describe_lost_episodes,
+    describe_steal_time,
+)
+from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
 from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
-from drlctl.experiments.studies.policies.tables import gap_grid, job_grid, policies_grid
-from drlctl.experiments.studies.policies.verdict import verdict_blocks
+from drlctl.experiments.studies.policies.tables import make_gap_grid, make_job_grid, make_policies_grid
+from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
 
 FIRST_PLOTS = ("cost", "load")
 """The figures below the verdict, with which the page opens."""
@@ -31,7 +37,7 @@ MAX_LOSSES = 3
 JOB_LEGEND = "objective of an episode: the fall of the job's loss times its weight, minus the cost of the requests"
 
 
-def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Report:
+def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Report:
     """The report of a run.  Raises InvalidInput for corrupt files, and MissingExtra for `with_plots` without matplotlib."""
     check = RunFolder(folder.live)
     live = load_summary(check.summary) if check.summary.exists() else None
@@ -39,10 +45,10 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
     records = read_records(path) if path.exists() else []
     plots: Sequence[Plot] = ()
     if with_plots:
-        from drlctl.experiments.studies.policies.figures import run_plots
+        from drlctl.experiments.studies.policies.figures import make_run_plots
 
-        plots = run_plots(folder, summary, live, records)
-    report = policies_report(summary, folder.load_scenario(), records, plots, live)
+        plots = make_run_plots(folder, summary, live, records)
+    report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
     if not summary.nodes:
         return report
     gains = describe_gains(summary)
@@ -51,8 +57,8 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
         world = load_summary(path)
         gains += describe_gains(world)
         blocks = [
-            Text(["", _episodes(world)]),
-            policies_grid(world, name="world"),
+            Text(["", _describe_episodes(world)]),
+            make_policies_grid(world, name="world"),
             Text([conclude(world).headline]),
             *report_goals(world.goals),
         ]
@@ -60,7 +66,7 @@ def run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Repo
     return Report(report.title, [Section("", [Text(gains, "headline")]), *results, Section("In the site's world", blocks), files])
 
 
-def policies_report(
+def make_policies_report(
     summary: Summary, scenario: Scenario, records: Sequence[Record] = (), plots: Sequence[Plot] = (), live: Summary | None = None
 ) -> Report:
     """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
@@ -69,22 +75,24 @@ def policies_report(
     first_plots = [plot for plot in plots if plot.name in FIRST_PLOTS]
     sections = [
         Section("", [Text([conclude(summary).headline], "headline"), *first_plots], only="page"),
-        Section("", _top(summary, scenario, live), only="page"),
-        Section("", [Text(_conditions(summary))], only="terminal"),
+        Section("", _make_overview(summary, scenario, live), only="page"),
+        Section("", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
-        Section("All policies", [policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
-        Section("", _legend(summary), only="page"),
-        Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := job_grid(summary)) else []),
-        Section("", [Text(_findings(summary))], only="terminal"),
-        Section("Simulator against live system", _gap(summary.sim_to_live) if summary.sim_to_live else [], only="page"),
-        Section("The live check", [policies_grid(live, name="live")] if live else [], only="page"),
+        Section("All policies", [make_policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
+        Section("", _make_legend(summary), only="page"),
+        Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := make_job_grid(summary)) else []),
+        Section("", [Text(_list_findings(summary))], only="terminal"),
+        Section("Simulator against live system", _describe_gap(summary.sim_to_live) if summary.sim_to_live else [], only="page"),
+        Section("The live check", [make_policies_grid(live, name="live")] if live else [], only="page"),
         Section("Latency, decisions and training", [plot for plot in plots if plot.name not in FIRST_PLOTS]),
-        Section("Files of this run", [*_files(summary, live), *sheets, *([Sheet("requests", records)] if records else [])], only="page"),
+        Section(
+            "Files of this run", [*_describe_files(summary, live), *sheets, *([Sheet("requests", records)] if records else [])], only="page"
+        ),
     ]
     return Report(f"Offloading policies on {summary.scenario}", sections)
 
 
-def _episodes(summary: Summary) -> str:
+def _describe_episodes(summary: Summary) -> str:
     if summary.simulator:
         where = f"SIMULATED, all policies in the {summary.simulator} simulator"
     else:
@@ -93,13 +101,19 @@ def _episodes(summary: Summary) -> str:
     return f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode} requests{fleet}, {where}"
 
 
-def _conditions(summary: Summary) -> list[str]:
+def _list_conditions(summary: Summary) -> list[str]:
     """The lines above the table in the terminal."""
     emulation = summary.emulation if summary.system == "live" else ()
-    return [_episodes(summary), *summary.nodes, *emulation, *left_out_notice(summary.not_modelled), *host_notice(summary)]
+    return [
+        _describe_episodes(summary),
+        *summary.nodes,
+        *emulation,
+        *describe_unmodelled(summary.not_modelled),
+        *describe_steal_time(summary),
+    ]
 
 
-def _findings(summary: Summary) -> list[str]:
+def _list_findings(summary: Summary) -> list[str]:
     """The lines below the table in the terminal."""
     conclusions = conclude(summary)
     num_more = len(conclusions.losses) - MAX_LOSSES
@@ -108,35 +122,39 @@ def _findings(summary: Summary) -> list[str]:
         conclusions.headline,
         *(f"  but: {line}" for line in conclusions.losses[:MAX_LOSSES]),
         *([f"  {num_more} more such points are in the report"] if num_more > 0 else []),
-        *seeds_notice(summary),
-        *fallback_notice(summary),
-        *(f"  lost: {line}" for line in lost_episodes(summary)),
+        *describe_few_seeds(summary),
+        *describe_fallbacks(summary),
+        *(f"  lost: {line}" for line in describe_lost_episodes(summary)),
     ]
 
 
-def _top(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
+def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
     conclusions = conclude(summary)
     caveats = list(conclusions.caveats)
-    blocks: list[Block] = [Text([f"Cost of a request = {cost_definition(scenario.objective)}. Lower is better."])]
+    blocks: list[Block] = [Text([f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."])]
     if live is None:
-        blocks.append(Text([summary.description, f"{_episodes(summary)}. All policies had the same arrivals, pictures and links."]))
+        blocks.append(
+            Text([summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, pictures and links."])
+        )
         blocks.append(Text(conclusions.differences, "list"))
     else:
-        blocks += verdict_blocks(summary, live, scenario.goals.in_time)
-        caveats += [f"live check: {line}" for line in (*host_notice(live), *fallback_notice(live), *lost_episodes(live))]
+        blocks += make_verdict_blocks(summary, live, scenario.goals.in_time)
+        caveats += [
+            f"live check: {line}" for line in (*describe_steal_time(live), *describe_fallbacks(live), *describe_lost_episodes(live))
+        ]
     if summary.comparison is not None:
         blocks.append(Text(conclusions.wins or ["nowhere"], "good", f"Where {summary.learned} is better"))
         blocks.append(Text(conclusions.losses or ["nowhere"], "bad", f"Where {summary.learned} is not better"))
     return [*blocks, Text(caveats, "note", "Conditions and limits")]
 
 
-def _legend(summary: Summary) -> list[Block]:
-    titles = policies_grid(summary).header
-    meanings = [(metric.column, metric.meaning) for metric in metrics_in("policies") if metric.meaning and metric.title in titles]
+def _make_legend(summary: Summary) -> list[Block]:
+    titles = make_policies_grid(summary).header
+    meanings = [(metric.column, metric.meaning) for metric in list_metrics("policies") if metric.meaning and metric.title in titles]
     return [Text([f"{summary.method}. Underlined: the best value of a column."], "soft"), Facts(meanings)]
 
 
-def _gap(gap: SimToLive) -> list[Block]:
+def _describe_gap(gap: SimToLive) -> list[Block]:
     lines = [f"{gap.num_compared} requests were answered both live and in the event-driven simulator, with the same decisions."]
     if gap.latency_median_abs_pct_error is not None and gap.latency_median_pct_error is not None:
         lines.append(
@@ -151,10 +169,10 @@ def _gap(gap: SimToLive) -> list[Block]:
             f"On the episodes of the live run, {cheapest} cheapest in the simulator. Rank correlation of the policies' costs:"
             f" Spearman {gap.rank_spearman:.2f}, Kendall {gap.rank_kendall:.2f}."
         )
-    return [Text(lines, "list"), gap_grid(gap)]
+    return [Text(lines, "list"), make_gap_grid(gap)]
 
 
-def _files(summary: Summary, live: Summary | None) -> list[Block]:
+def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
     is_live = summary.system == "live"
     facts = [
         ("plots/", "the figures as PNG, PDF and SVG: one column of a paper wide, fonts embedded"),

@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
-from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
-from drlctl.agents.tuning.queue_factors import with_queue_factors
+from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.objective import TRAINING_TERM
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
@@ -26,13 +26,13 @@ from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import is_compiled
-from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, results_of, term_column
+from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, name_term_column, tabulate_records
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 
 logger = logging.getLogger(__name__)
 
@@ -61,10 +61,12 @@ class Clairvoyant:
     name = CLAIRVOYANT
 
     def __init__(self, scenario: Scenario, profile: Profile, decisions: tuple[Decision, ...], seeds: range) -> None:
-        """Plan all episodes.  Raises what `clairvoyant_actions` raises."""
+        """Plan all episodes.  Raises what `find_clairvoyant_actions` raises."""
         self.decisions = decisions
         self._seeds = seeds
-        self._plan = clairvoyant_actions(with_queue_factors(scenario, profile, decisions), profile, seeds, decisions=decisions, split=SPLIT)
+        self._plan = find_clairvoyant_actions(
+            add_queue_factors(scenario, profile, decisions), profile, seeds, decisions=decisions, split=SPLIT
+        )
         self.reset(seeds[0])
 
     def reset(self, seed: int) -> None:
@@ -82,7 +84,7 @@ class Clairvoyant:
         return actions
 
 
-def simulator_for(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
+def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
     if all(map(is_batched, deciders)) and is_compiled(scenario):
@@ -98,9 +100,9 @@ def simulate(
     fallback: Policy,
     *,
     event_driven: bool = False,
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> Simulated:
-    """Run all policies in one simulator, on one episode per seed.  `scenario` comes from `for_evaluation`.
+    """Run all policies in one simulator, on one episode per seed.  `scenario` comes from `adapt_for_evaluation`.
 
     `policies`: name -> the policy for each of its training seeds.  `event_driven`: use that simulator in any case.
     `fallback` decides when a policy cannot.  Only the event-driven simulator supports that, so all policies are then rerun in it.
@@ -113,7 +115,7 @@ def simulate(
             results[name] = join_trainings([run(policy) for policy in trainings])
         return Simulated(simulator, results)
 
-    if not event_driven and simulator_for(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
+    if not event_driven and choose_simulator(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
         try:
             return run_all("compiled", partial(_run_compiled, scenario, profile, seeds))
         except NoDecision as exc:
@@ -125,7 +127,7 @@ def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int]
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources())
     episodes = (run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback) for seed in seeds)
-    return join_episodes([results_of(annotator.records(episode)) for episode in episodes])
+    return join_episodes([tabulate_records(annotator.make_records(episode)) for episode in episodes])
 
 
 def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
@@ -150,18 +152,18 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
     for _ in range(sim.num_requests):
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
-        step = sim.step(policy.choose(raw), job.rows_of(rule.choose_taus(raw)) if job is not None and rule is not None else None)
-        for name, values in _values_of(step.ended).items():
+        step = sim.step(policy.choose(raw), job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None)
+        for name, values in _extract_columns(step.ended).items():
             columns[name][0, step.ended.env, step.ended.request] = values
         job_cost[0, :, 0] -= step.job_reward / sim.num_requests
         raw = step.raw
     if job is not None:  # spread over the requests, as in records
-        columns[term_column(TRAINING_TERM)][:] = job_cost
+        columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost
     return Results(seeds=tuple(seeds), columns=dict(columns))
 
 
-def _values_of(ended: EndedBatch) -> dict[str, FloatArray]:
+def _extract_columns(ended: EndedBatch) -> dict[str, FloatArray]:
     quantities = {name: getattr(ended.quantities, name) for name in QUANTITIES}
-    terms = {term_column(term): values for term, values in ended.terms.items()}
+    terms = {name_term_column(term): values for term, values in ended.terms.items()}
     return {"cost": ended.cost, "right": 1 - ended.quantities.error, **quantities, **terms}

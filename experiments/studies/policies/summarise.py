@@ -11,13 +11,13 @@ import numpy as np
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import not_modelled
-from drlctl.experiments.results.columns import Results, paired, term_column
-from drlctl.experiments.results.difference import difference
+from drlctl.envs.simulation.supported import list_unmodelled
+from drlctl.experiments.results.columns import Results, name_term_column, pair_arms
+from drlctl.experiments.results.difference import compute_difference
 from drlctl.experiments.results.metrics import measure
-from drlctl.experiments.results.records import Record, by_policy
+from drlctl.experiments.results.records import Record, group_by_policy
 from drlctl.experiments.results.runs import RunInfo
-from drlctl.experiments.results.stats import mean_interval
+from drlctl.experiments.results.stats import estimate_mean
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.load import compare_by_load
@@ -28,11 +28,11 @@ from drlctl.experiments.studies.policies.summary import (
     PolicySummary,
     Simulator,
     Summary,
-    heuristics_among,
+    select_heuristics,
 )
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown, Decision
-from drlctl.runtime.placement import choice
+from drlctl.runtime.placement import describe_choice
 
 MODELLED = (
     "energy: MODELLED from compute time and radio power (runtime/energy/model.py), not metered",
@@ -61,11 +61,13 @@ def summarise(
         raise InvalidInput(f"run {info.name} has no records to summarise: {reasons}")
     learned = info.learned if info.learned in results else None
     reference = info.reference or learned
-    groups = by_policy(records)
-    policies = {name: _policy(arm, results.get(reference) if reference and reference != name else None) for name, arm in results.items()}
-    policies |= {name: _with_details(policies[name], results[name], group) for name, group in groups.items()}
+    groups = group_by_policy(records)
+    policies = {
+        name: _summarise_policy(arm, results.get(reference) if reference and reference != name else None) for name, arm in results.items()
+    }
+    policies |= {name: _add_details(policies[name], results[name], group) for name, group in groups.items()}
     policies = dict(sorted(policies.items(), key=lambda item: item[1].cost_mean))
-    best = _best_heuristic(policies, learned, info.best_heuristic)
+    best = _choose_best_heuristic(policies, learned, info.best_heuristic)
     return Summary(
         run=info.name,
         scenario=scenario.name,
@@ -79,22 +81,22 @@ def summarise(
         versions=info.versions,
         system="live" if simulator is None else "simulated",
         simulator=simulator,
-        emulation=() if info.nodes else tuple(scenario.topology.emulation_notice()),  # a site's scenario replays what is real
+        emulation=() if info.nodes else tuple(scenario.topology.describe_emulation()),  # a site's scenario replays what is real
         nodes=info.nodes,
         modelled=MODELLED,
         kept_awake=any(record.kept_awake for record in records),
-        not_modelled=not_modelled(scenario),
+        not_modelled=list_unmodelled(scenario),
         method=METHOD,
         learned=learned,
         reference=reference if reference in results else None,
         policies=policies,
-        comparison=_comparison(learned, best, best == info.best_heuristic, results, groups) if learned and best else None,
+        comparison=_compare_with_best(learned, best, best == info.best_heuristic, results, groups) if learned and best else None,
         sim_to_live=gap,
         failures=tuple(failures),
     )
 
 
-def latency_parts(breakdown: Breakdown) -> dict[str, float]:
+def split_latency(breakdown: Breakdown) -> dict[str, float]:
     """The parts of a breakdown by name, like `client` and `queue edge`, seconds."""
     parts = {name: getattr(breakdown, f"{name}_s") for name in ("client", "preprocess", "decision", "postprocess")}
     for name in ("reuse", "queue", "compute", "codec", "serialise", "transfer"):
@@ -103,21 +105,21 @@ def latency_parts(breakdown: Breakdown) -> dict[str, float]:
     return parts
 
 
-def _policy(arm: Results, reference: Results | None) -> PolicySummary:
-    cost = mean_interval(arm.by_episode("cost"), [arm.by_training("cost")], is_cost=True)
+def _summarise_policy(arm: Results, reference: Results | None) -> PolicySummary:
+    cost = estimate_mean(arm.split_by_episode("cost"), [arm.average_by_training("cost")], is_cost=True)
     terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
     return PolicySummary(
         **measure(arm, PolicySummary),
         episodes=len(arm.seeds),
         trainings=arm.num_trainings,
         cost_ci95=(cost.low, cost.high),
-        difference=difference(arm, reference) if reference is not None and _can_compare(arm, reference) else None,
-        cost_terms={term: arm.mean(term_column(term)) or 0.0 for term in terms},
+        difference=compute_difference(arm, reference) if reference is not None and _can_compare(arm, reference) else None,
+        cost_terms={term: arm.mean(name_term_column(term)) or 0.0 for term in terms},
     )
 
 
 def _has_job(arm: Results) -> bool:
-    return arm.mean(term_column(TRAINING_TERM)) is not None
+    return arm.mean(name_term_column(TRAINING_TERM)) is not None
 
 
 def _can_compare(arm: Results, reference: Results) -> bool:
@@ -125,8 +127,8 @@ def _can_compare(arm: Results, reference: Results) -> bool:
     return not _has_job(arm) or len({*arm.seeds} & {*reference.seeds}) > 1
 
 
-def _with_details(policy: PolicySummary, arm: Results, records: Sequence[Record]) -> PolicySummary:
-    parts = [latency_parts(record.breakdown) for record in records if not record.failed]
+def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record]) -> PolicySummary:
+    parts = [split_latency(record.breakdown) for record in records if not record.failed]
     exits = Counter(str(record.exit) for record in records if record.exit is not None)
     return msgspec.structs.replace(
         policy,
@@ -135,16 +137,16 @@ def _with_details(policy: PolicySummary, arm: Results, records: Sequence[Record]
         seeds=arm.seeds,
         statuses=dict(Counter(record.status for record in records).most_common()),
         decided_by=dict(Counter(record.decided_by for record in records).most_common()),
-        cost_by_seed={str(seed): float(costs.mean()) for seed, costs in zip(arm.seeds, arm.by_episode("cost"), strict=True)},
+        cost_by_seed={str(seed): float(costs.mean()) for seed, costs in zip(arm.seeds, arm.split_by_episode("cost"), strict=True)},
         latency_parts_s={name: fmean(each[name] for each in parts) for name in parts[0]} if parts else {},
-        decisions=_decision_shares(records),
+        decisions=_compute_decision_shares(records),
         host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
         episodes_repeated=len({record.seed for record in records if record.attempts > 1}),
-        job=_job_summary(records),
+        job=_summarise_jobs(records),
     )
 
 
-def _job_summary(records: Sequence[Record]) -> JobSummary | None:
+def _summarise_jobs(records: Sequence[Record]) -> JobSummary | None:
     """Summarise the jobs in the records of one policy; None without a training job."""
     reports = {record.seed: record.job for record in records if record.job is not None}.values()
     if not reports:
@@ -158,23 +160,23 @@ def _job_summary(records: Sequence[Record]) -> JobSummary | None:
     )
 
 
-def _best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None) -> str | None:
+def _choose_best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None) -> str | None:
     """The heuristic that was `chosen` beforehand, or else the first one, among those with the most episodes."""
-    names = heuristics_among(policies, learned)
+    names = select_heuristics(policies, learned)
     complete = [name for name in names if policies[name].episodes == max(policies[other].episodes for other in names)]
     if chosen in complete:
         return chosen
     return next(iter(complete), None)
 
 
-def _comparison(
+def _compare_with_best(
     learned: str, best: str, chosen_before: bool, results: Mapping[str, Results], groups: Mapping[str, Sequence[Record]]
 ) -> HeadToHead | None:
-    arm, reference = paired(results[learned], results[best])
-    found = difference(arm, reference)
+    arm, reference = pair_arms(results[learned], results[best])
+    found = compute_difference(arm, reference)
     if found is None or not _can_compare(arm, reference):
         return None
-    episodes = zip(arm.by_episode("cost"), reference.by_episode("cost"), strict=True)
+    episodes = zip(arm.split_by_episode("cost"), reference.split_by_episode("cost"), strict=True)
     return HeadToHead(
         policy=learned,
         reference=best,
@@ -182,26 +184,26 @@ def _comparison(
         difference=found,
         episodes=len(arm.seeds),
         episodes_cheaper=sum(bool(own.sum() < other.sum()) for own, other in episodes),
-        alike_fraction=_alike(groups[learned], groups[best]) if groups else None,
+        alike_fraction=_measure_agreement(groups[learned], groups[best]) if groups else None,
         by_load=() if _has_job(arm) else compare_by_load(arm, reference),
     )
 
 
-def _alike(left: Sequence[Record], right: Sequence[Record]) -> float:
+def _measure_agreement(left: Sequence[Record], right: Sequence[Record]) -> float:
     """Share of the common requests with the same decision.  The taus of the training job are ignored."""
-    theirs = {record.key: _candidate(record.decision) for record in right}
-    return float(np.mean([_candidate(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
+    theirs = {record.key: _get_candidate(record.decision) for record in right}
+    return float(np.mean([_get_candidate(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
 
 
-def _candidate(decision: Decision | None) -> Decision | None:
+def _get_candidate(decision: Decision | None) -> Decision | None:
     if decision is None:
         return None
-    return decision.candidate()
+    return decision.to_candidate()
 
 
-def _decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
+def _compute_decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
     counts = Counter(
-        (record.placement, choice(record.decision, record.placement), record.decision.variant, record.decision.exit)
+        (record.placement, describe_choice(record.decision, record.placement), record.decision.variant, record.decision.exit)
         for record in records
         if record.decision is not None
     )

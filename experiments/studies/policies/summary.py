@@ -139,7 +139,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the check of goals.  Only a simulated run with goals has them."""
 
 
-def heuristics_among(names: Iterable[str], learned: str | None) -> list[str]:
+def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
     """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its variants like `learned, tau 5`."""
     return [name for name in names if name.partition(", ")[0] not in (learned, CLAIRVOYANT)]
 

@@ -5,41 +5,41 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from drlctl.envs.objective import TRAINING_TERM
-from drlctl.experiments.output.palette import INK, policy_colour
+from drlctl.experiments.output.palette import INK, choose_policy_colour
 from drlctl.experiments.output.report import Cell, Grid
 from drlctl.experiments.results.difference import TOO_FEW, USELESS
-from drlctl.experiments.results.metrics import COST, Metric, metrics_in
+from drlctl.experiments.results.metrics import COST, Metric, list_metrics
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 
-def policies_grid(summary: Summary, name: str = "policies") -> Grid:
+def make_policies_grid(summary: Summary, name: str = "policies") -> Grid:
     """The policies, cheapest first, with the best value of each metric marked.  A column without any value is left out."""
-    cost, *metrics = metrics_in("policies")
+    cost, *metrics = list_metrics("policies")
     policies = summary.policies.values()
     columns: dict[str, Sequence[str | Cell]] = {
-        "policy": [_name(summary, policy) for policy in summary.policies],
+        "policy": [_make_name_cell(summary, policy) for policy in summary.policies],
         "trained": [f"{policy.trainings} times" if policy.trainings > 1 else "" for policy in policies],
-        cost.title: _cells(cost, summary),
+        cost.title: _make_cells(cost, summary),
         "difference": [policy.difference.text if policy.difference else "" for policy in policies],
         "95 % interval": [policy.difference.interval if policy.difference else "" for policy in policies],
-        **{metric.title: _cells(metric, summary) for metric in metrics},
-        "95 % interval of the cost": [_cost_interval(policy) for policy in policies],
+        **{metric.title: _make_cells(metric, summary) for metric in metrics},
+        "95 % interval of the cost": [_format_cost_interval(policy) for policy in policies],
     }
-    return _grid(columns, summary.learned, name)
+    return _make_grid(columns, summary.learned, name)
 
 
-def scenarios_grid(summaries: Sequence[Summary]) -> Grid:
+def make_scenarios_grid(summaries: Sequence[Summary]) -> Grid:
     """The differences of the policies in every scenario."""
     names = dict.fromkeys(name for summary in summaries for name in summary.policies)
     return Grid(
         header=("difference", *(summary.scenario for summary in summaries)),
-        rows=tuple((name, *(_difference(summary.policies.get(name)) for summary in summaries)) for name in names),
+        rows=tuple((name, *(_format_difference(summary.policies.get(name)) for summary in summaries)) for name in names),
         name="scenarios",
     )
 
 
-def job_grid(summary: Summary) -> Grid | None:
+def make_job_grid(summary: Summary) -> Grid | None:
     """The training jobs beside the policies, the best objective first; None if there are none."""
     jobs = {name: policy.job for name, policy in summary.policies.items() if policy.job is not None}
     if not jobs:
@@ -54,27 +54,27 @@ def job_grid(summary: Summary) -> Grid | None:
         "local steps per round": [f"{job.steps_per_round:.1f}" for job in jobs.values()],
         "cost of a request": [COST.write(policy.cost_mean - policy.cost_terms[TRAINING_TERM]) for policy in policies],
     }
-    return _grid(columns, summary.learned)
+    return _make_grid(columns, summary.learned)
 
 
-def gap_grid(gap: SimToLive) -> Grid:
+def make_gap_grid(gap: SimToLive) -> Grid:
     """For each policy its cost, live and simulated, and the error of replayed latencies."""
     names = sorted(gap.latency_median_abs_pct_error_by_policy, key=lambda name: gap.cost_live.get(name, 0.0))
 
-    def column(values: Mapping[str, float | None], form: str) -> list[str]:
+    def format_column(values: Mapping[str, float | None], form: str) -> list[str]:
         return ["" if values.get(name) is None else form.format(values[name]) for name in names]
 
     columns = {
         "policy": names,
-        "cost live": column(gap.cost_live, "{:.3f}"),
-        "cost simulated": column(gap.cost_simulated, "{:.3f}"),
-        "error of the cost": column(gap.cost_pct_error_by_policy, "{:+.1f}%"),
-        "latency, median error of the replay": column(gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"),
+        "cost live": format_column(gap.cost_live, "{:.3f}"),
+        "cost simulated": format_column(gap.cost_simulated, "{:.3f}"),
+        "error of the cost": format_column(gap.cost_pct_error_by_policy, "{:+.1f}%"),
+        "latency, median error of the replay": format_column(gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"),
     }
-    return _grid(columns, None)
+    return _make_grid(columns, None)
 
 
-def _grid(columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = "") -> Grid:
+def _make_grid(columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = "") -> Grid:
     """A table of the columns that are not empty."""
     shown = {title: cells for title, cells in columns.items() if any(map(str, cells))}
     policies = [str(cell) for cell in columns["policy"]]
@@ -82,34 +82,35 @@ def _grid(columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name
     return Grid(header=tuple(shown), rows=tuple(zip(*shown.values(), strict=True)), emphasised=emphasised, name=name)
 
 
-def _name(summary: Summary, name: str) -> Cell:
-    colour = policy_colour(name, summary.policies, summary.learned)
+def _make_name_cell(summary: Summary, name: str) -> Cell:
+    colour = choose_policy_colour(name, summary.policies, summary.learned)
     return Cell(name, colour="var(--ink)" if colour == INK else colour)  # the ink of the page is light in dark mode
 
 
-def _cells(metric: Metric, summary: Summary) -> list[Cell]:
+def _make_cells(metric: Metric, summary: Summary) -> list[Cell]:
     """The cells of a metric's column.  Those that show the best value are marked, unless all show the same."""
     policies = summary.policies.values()
-    known = {value: metric.cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
+    known = {value: metric.format_cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
     has_best = metric.better != "neither" and len(set(known.values())) > 1
     best = known[min(known) if metric.better == "less" else max(known)] if has_best else None
     return [
-        Cell(metric.cell(policy), _reasons(policy) if metric.key == "failed" else "", metric.cell(policy) == best) for policy in policies
+        Cell(metric.format_cell(policy), _format_reasons(policy) if metric.key == "failed" else "", metric.format_cell(policy) == best)
+        for policy in policies
     ]
 
 
-def _reasons(policy: PolicySummary) -> str:
+def _format_reasons(policy: PolicySummary) -> str:
     return ", ".join(f"{status} {count}" for status, count in policy.statuses.items() if status != "ok")
 
 
-def _cost_interval(policy: PolicySummary) -> str:
+def _format_cost_interval(policy: PolicySummary) -> str:
     low, high = policy.cost_ci95
     if 0 < low * USELESS < high:
         return TOO_FEW
     return f"{COST.write(low)} to {COST.write(high)}"
 
 
-def _difference(policy: PolicySummary | None) -> str:
+def _format_difference(policy: PolicySummary | None) -> str:
     if policy and policy.difference:
         return f"{policy.difference.text} ({policy.difference.interval})"
     return ""

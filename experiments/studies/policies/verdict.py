@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from drlctl.experiments.output.report import Block, Grid, Text
 from drlctl.experiments.results.metrics import COST, KB, PERCENT
-from drlctl.experiments.studies.policies.conclusions import disturbances, policies_by_verdict
+from drlctl.experiments.studies.policies.conclusions import group_by_verdict, list_disturbances
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 RIVALS = {
@@ -27,7 +27,7 @@ FAR_OFF_PERCENT = 10.0
 """With a larger median error of replayed latencies, the live check does not confirm the simulator."""
 
 
-def verdict_blocks(summary: Summary, live: Summary, in_time: float | None) -> list[Block]:
+def make_verdict_blocks(summary: Summary, live: Summary, in_time: float | None) -> list[Block]:
     """The verdict as blocks of a report, in at most 22 lines of 80 characters.
 
     `summary` is simulated, with the learned policy as reference.  `live` has that policy and the best rule.  `in_time`: the goal, if any.
@@ -39,13 +39,13 @@ def verdict_blocks(summary: Summary, live: Summary, in_time: float | None) -> li
     return [
         Text([summary.description, f"{len(summary.seeds)} new SIMULATED episodes; a LIVE site ran {len(live.seeds)} of them."]),
         Grid(header=header, rows=tuple(rows), emphasised=len(titles) - 1),
-        Text([_state_verdict(summary), *_check_simulator(summary, live), _emulation(summary)]),
+        Text([_state_verdict(summary), *_check_simulator(summary, live), _describe_emulation(summary)]),
     ]
 
 
 def _state_verdict(summary: Summary) -> str:
     """A sentence that calls the comparison with the best rule a win, a tie or a loss."""
-    others = policies_by_verdict(summary)
+    others = group_by_verdict(summary)
     verdict = next(verdict for verdict in VERDICTS if others[verdict])
     name = others[verdict][0]
     difference = summary.policies[name].difference
@@ -79,10 +79,10 @@ def _check_simulator(summary: Summary, live: Summary) -> Iterator[str]:
         yield f"Simulated against live: latencies {error:.0f}% off, costs {min(costs):+.0f}% to {max(costs):+.0f}%."
         if error > FAR_OFF_PERCENT:
             yield "That is far off. If this host is quiet, `drlctl profile` measures it."
-    if found := disturbances(live):
+    if found := list_disturbances(live):
         yield f"The live run had {', '.join(found)}: see the report."
 
 
-def _emulation(summary: Summary) -> str:
+def _describe_emulation(summary: Summary) -> str:
     parts = [line.partition(":")[0] for line in summary.emulation if ": EMULATED" in line]
     return f"EMULATED: {', '.join(parts) or 'nothing'}. MODELLED: energy."

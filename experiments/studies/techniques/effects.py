@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import numpy as np
 
-from drlctl.experiments.results.columns import Results, by_arm, paired
-from drlctl.experiments.results.difference import difference
-from drlctl.experiments.results.metrics import Figures, accuracy, measure
+from drlctl.experiments.results.columns import Results, pair_arms, tabulate_arms
+from drlctl.experiments.results.difference import compute_difference
+from drlctl.experiments.results.metrics import Figures, compute_accuracy, measure
 from drlctl.experiments.results.records import Record
-from drlctl.experiments.results.stats import Estimate, mean_interval
+from drlctl.experiments.results.stats import Estimate, estimate_mean
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.techniques.trials import Technique
 from drlctl.runtime.errors import InvalidInput
@@ -58,54 +58,56 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True):
     """The failed episodes of both settings; their blocks are left out."""
 
 
-def effects(techniques: Sequence[Technique], records: Sequence[Record], failures: Sequence[EpisodeFailure] = ()) -> tuple[Effect, ...]:
+def compute_effects(
+    techniques: Sequence[Technique], records: Sequence[Record], failures: Sequence[EpisodeFailure] = ()
+) -> tuple[Effect, ...]:
     """The metrics of every technique off and on over the common requests, and the change.
 
     Raises InvalidInput if a technique has no common requests.
     """
-    by_name = by_arm(records)
-    return tuple(_effect(technique, by_name, failures) for technique in techniques)
+    by_name = tabulate_arms(records)
+    return tuple(_compute_effect(technique, by_name, failures) for technique in techniques)
 
 
-def setting_of(label: str, results: Results) -> TrialFigures:
+def measure_setting(label: str, results: Results) -> TrialFigures:
     """The metrics of one setting."""
     return TrialFigures(decision=label, **measure(results, TrialFigures))
 
 
-def change_of(off: Results, on: Results) -> Change:
+def compute_change(off: Results, on: Results) -> Change:
     """The change from off to on, which have the same requests."""
-    if accuracy(off) is not None and accuracy(on) is not None:
-        right = difference(on, off, "right")
+    if compute_accuracy(off) is not None and compute_accuracy(on) is not None:
+        right = compute_difference(on, off, "right")
     else:
         right = None
-    energy = difference(on, off, "energy_joules")
-    sent_off, sent_on = (arm.known("uplink_bytes").sum() + arm.known("wan_bytes").sum() for arm in (off, on))
+    energy = compute_difference(on, off, "energy_joules")
+    sent_off, sent_on = (arm.get_known("uplink_bytes").sum() + arm.get_known("wan_bytes").sum() for arm in (off, on))
     return Change(
-        latency=_latency_change(off, on),
+        latency=_estimate_latency_change(off, on),
         accuracy=right.absolute if right is not None else None,
         energy=energy.relative if energy is not None else None,
         link_bytes=float(sent_on / sent_off - 1) if sent_off > 0 else None,
     )
 
 
-def _effect(technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]) -> Effect:
+def _compute_effect(technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]) -> Effect:
     arms = [by_name[name] for name in technique.policy_names if name in by_name]
     lost = tuple(failure for failure in failures if failure.policy in technique.policy_names)
     if len(arms) < 2 or {*arms[0].seeds}.isdisjoint(arms[1].seeds):
         reasons = "; ".join(sorted({failure.error for failure in lost})) or "no episode was run"
         raise InvalidInput(f"{technique.name} has no block that succeeded both off and on: {reasons}")
-    off, on = paired(arms[0], arms[1])
+    off, on = pair_arms(arms[0], arms[1])
     return Effect(
         technique=technique.name,
         what=technique.what,
-        off=setting_of(technique.off.decision.label(), off),
-        on=setting_of(technique.on.decision.label(), on),
-        change=change_of(off, on),
+        off=measure_setting(technique.off.decision.label(), off),
+        on=measure_setting(technique.on.decision.label(), on),
+        change=compute_change(off, on),
         lost=lost,
     )
 
 
-def _latency_change(off: Results, on: Results) -> Estimate:
-    pairs = zip(off.by_episode("latency_s"), on.by_episode("latency_s"), strict=True)
-    found = mean_interval([np.log(on_s / off_s) for off_s, on_s in pairs])
+def _estimate_latency_change(off: Results, on: Results) -> Estimate:
+    pairs = zip(off.split_by_episode("latency_s"), on.split_by_episode("latency_s"), strict=True)
+    found = estimate_mean([np.log(on_s / off_s) for off_s, on_s in pairs])
     return Estimate(mean=math.expm1(found.mean), low=math.expm1(found.low), high=math.expm1(found.high))

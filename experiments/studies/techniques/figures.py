@@ -17,24 +17,24 @@ _PANELS: tuple[tuple[str, bool, Callable[[Effect], Estimate | None]], ...] = (
     ("latency, %", True, lambda effect: effect.change.latency),
     ("accuracy, points", False, lambda effect: effect.change.accuracy),
     ("device energy, %", True, lambda effect: effect.change.energy),
-    ("bytes on the links, %", True, lambda effect: _exact(effect.change.link_bytes)),
+    ("bytes on the links, %", True, lambda effect: _to_estimate(effect.change.link_bytes)),
 )
 """(title, whether less is better, value)."""
 
 
-def technique_changes(effects: Sequence[Effect]) -> Figure:
+def draw_technique_changes(effects: Sequence[Effect]) -> Figure:
     """On minus off for each technique, with 95 % intervals where there are some; bars of changes for the worse are hatched."""
     figure = Figure(figsize=(COLUMN_INCHES, 0.8 + 0.3 * len(effects)))
     grid = figure.subplots(2, 2, sharey=True)
     for axes, (title, less_is_better, value) in zip(grid.ravel(), _PANELS, strict=True):
-        _panel(axes, [value(effect) for effect in effects], less_is_better)
+        _draw_panel(axes, [value(effect) for effect in effects], less_is_better)
         axes.set_title(title)
     grid[0, 0].set_yticks(np.arange(len(effects)), [effect.technique for effect in effects])
     grid[0, 0].set_ylim(len(effects) - 0.4, -0.6)
     return figure
 
 
-def _panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool) -> None:
+def _draw_panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool) -> None:
     shown = [abs(100 * value) for change in changes if change is not None for value in (change.mean, change.low, change.high)]
     widest = min(max([*shown, 1.0]), WIDEST_PERCENT)
     for place, change in enumerate(changes):
@@ -53,7 +53,7 @@ def _panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool)
     axes.tick_params(axis="y", length=0)
 
 
-def _exact(change: float | None) -> Estimate | None:
+def _to_estimate(change: float | None) -> Estimate | None:
     if change is None:
         return None
     return Estimate(mean=change, low=change, high=change)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
-from drlctl.experiments.results.metrics import metrics_in, metrics_legend
+from drlctl.experiments.results.metrics import list_metrics, make_metrics_legend
 from drlctl.experiments.studies.techniques.effects import Effect
 
 if TYPE_CHECKING:
@@ -20,43 +20,43 @@ CAPTION = (
 LATENCY_CHANGE = ("latency change", "geometric mean of on/off over the same requests, with its 95 % interval")
 
 
-def technique_report(effects: Sequence[Effect], scenario: Scenario) -> Report:
+def make_technique_report(effects: Sequence[Effect], scenario: Scenario) -> Report:
     """The report of these effects, which were measured on `scenario`."""
 
     def draw() -> Figure:
-        from drlctl.experiments.studies.techniques.figures import technique_changes
+        from drlctl.experiments.studies.techniques.figures import draw_technique_changes
 
-        return technique_changes(effects)
+        return draw_technique_changes(effects)
 
     blocks = f"{len(scenario.evaluation.seeds)} blocks of {scenario.evaluation.num_requests}"
     info = f"{scenario.model} on {scenario.name}: each technique was off and on for the same live requests, in turns; {blocks}."
     return Report(
         "Techniques, off and on",
         [
-            Section("", [Text([info, *scenario.topology.emulation_notice()], "soft")]),
+            Section("", [Text([info, *scenario.topology.describe_emulation()], "soft")]),
             Section("Changes", [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)]),
-            Section("Metrics", [effect_grid(effects), Sheet("techniques", effects)]),
+            Section("Metrics", [make_effect_grid(effects), Sheet("techniques", effects)]),
             Section("What is switched on", [Facts([(effect.technique, effect.what) for effect in effects])]),
-            Section("Columns", [Facts([LATENCY_CHANGE, *metrics_legend("techniques")])]),
-            Section("Failed episodes", [Text(lost_notice(effects), "list")]),
+            Section("Columns", [Facts([LATENCY_CHANGE, *make_metrics_legend("techniques")])]),
+            Section("Failed episodes", [Text(describe_failures(effects), "list")]),
         ],
     )
 
 
-def effect_grid(effects: Sequence[Effect]) -> Grid:
+def make_effect_grid(effects: Sequence[Effect]) -> Grid:
     """Two rows for each technique, off and on; the change of latency is in the second."""
-    metrics = metrics_in("techniques")
+    metrics = list_metrics("techniques")
     rows = []
     for effect in effects:
         latency = effect.change.latency
         change = f"{latency.mean:+.0%} ({latency.low:+.0%} to {latency.high:+.0%})"
         for state, text, figures in (("off", "", effect.off), ("on", change, effect.on)):
-            rows.append((f"{effect.technique}: {state}", text, *(metric.cell(figures) for metric in metrics), figures.decision))
+            rows.append((f"{effect.technique}: {state}", text, *(metric.format_cell(figures) for metric in metrics), figures.decision))
     header = ("technique", "latency change", *(metric.title for metric in metrics), "decision")
     return Grid(name="techniques", header=header, rows=tuple(rows))
 
 
-def lost_notice(effects: Sequence[Effect]) -> list[str]:
+def describe_failures(effects: Sequence[Effect]) -> list[str]:
     """One line for each failed episode, and a note on the consequence."""
     lost = [f"failed: {failure.policy}, seed {failure.seed}: {failure.error}" for effect in effects for failure in effect.lost]
     if lost:

@@ -69,7 +69,7 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.name}: off", f"{self.name}: on"
 
 
-def technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: bool = False) -> tuple[str, ...]:
+def list_technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: bool = False) -> tuple[str, ...]:
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
         *(("small model", "cascade") if is_task else ("partition", "early exit", "confidence exits")),
@@ -79,62 +79,66 @@ def technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: 
     )
 
 
-def all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+def make_all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """All techniques for this model and its nodes.  Raises InvalidInput for a model without the reference variant."""
     return (
-        *decision_techniques(scenario, cost_model),
-        *node_techniques(scenario, cost_model),
-        *sharing_techniques(scenario, cost_model),
+        *make_decision_techniques(scenario, cost_model),
+        *make_node_techniques(scenario, cost_model),
+        *make_sharing_techniques(scenario, cost_model),
     )
 
 
-def decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques that are part of a decision."""
     decisions = cost_model.decisions
-    home = _on_device(cost_model)
-    away = _full_model(cost_model, 0)
+    home = _find_on_device(cost_model)
+    away = _find_full_model(cost_model, 0)
 
-    def technique(name: str, what: str, off: Decision, on: Decision) -> Technique:
+    def make_technique(name: str, what: str, off: Decision, on: Decision) -> Technique:
         return Technique(
             name=name, what=what, off=TechniqueTrial(scenario=scenario, decision=off), on=TechniqueTrial(scenario=scenario, decision=on)
         )
 
     names = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
     variants = [
-        technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
+        make_technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
     ]
     if cost_model.models:
         small, *_, large = cost_model.models
         cascade = replace(away, cuts=(1, away.cuts[1]), early_exit=True)
         return (
-            technique("small model", f"{small} on the device, against {large} on the edge", away, home),
-            technique("cascade", f"{small} on the device first, and the edge if it is unsure, against {large} on the edge", away, cascade),
+            make_technique("small model", f"{small} on the device, against {large} on the edge", away, home),
+            make_technique(
+                "cascade", f"{small} on the device first, and the edge if it is unsure, against {large} on the edge", away, cascade
+            ),
             *variants,
         )
     if cost_model.exit_ends[-1] == 1:  # one stage has neither a cut nor an early exit
         return tuple(variants)
-    split = _best_split(cost_model)
-    shown = [technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
+    split = _find_best_split(cost_model)
+    shown = [make_technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
     if home.exit:
         first = _find(cost_model, (cost_model.exit_ends[0],) * 2, 0)
-        shown.append(technique("early exit", "all requests leave at the first exit", home, first))
+        shown.append(make_technique("early exit", "all requests leave at the first exit", home, first))
     if any(decision.early_exit for decision in decisions):
-        shown.append(technique("confidence exits", "a request leaves at the first confident exit", home, replace(home, early_exit=True)))
+        shown.append(
+            make_technique("confidence exits", "a request leaves at the first confident exit", home, replace(home, early_exit=True))
+        )
     codecs = dict.fromkeys(decision.codec for decision in decisions if decision.codec != "identity")
     return (
         *shown,
         *variants,
-        *(technique(f"codec {name}", f"tensors are sent as {name}", split, replace(split, codec=name)) for name in codecs),
+        *(make_technique(f"codec {name}", f"tensors are sent as {name}", split, replace(split, codec=name)) for name in codecs),
     )
 
 
-def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+def make_node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques of a tier's configuration; off and on have the same decision."""
-    home = _on_device(cost_model)
-    away = _full_model(cost_model, 0)
-    bare = replace(scenario, topology=scenario.topology.without_reuse())
+    home = _find_on_device(cost_model)
+    away = _find_full_model(cost_model, 0)
+    bare = replace(scenario, topology=scenario.topology.strip_reuse())
 
-    def technique(name: str, what: str, decision: Decision, inputs: InputsConfig, tier: Tier, **on: object) -> Technique:
+    def make_technique(name: str, what: str, decision: Decision, inputs: InputsConfig, tier: Tier, **on: object) -> Technique:
         off = replace(bare, workload=replace(bare.workload, inputs=inputs))
         switched = replace(off, topology=replace(off.topology, **{tier: replace(off.topology.tier(tier), **on)}))
         return Technique(
@@ -150,19 +154,21 @@ def node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techniqu
     similar = CacheConfig(max_distance=SIMILAR_BITS)
     watching = FilterConfig(threshold=FILTER_LEVELS, max_age_s=FILTER_AGE_S)
     return (
-        technique("edge cache", "the edge's cache answers equal pictures", away, popular, "edge", cache=CacheConfig()),
-        technique("device cache", "the device's cache answers equal pictures", home, popular, "device", cache=CacheConfig()),
-        technique("similar cache", "the edge's cache answers similar pictures; SYNTHETIC noise", away, noisy, "edge", cache=similar),
-        technique("input filter", "the device skips frames of a still scene; SYNTHETIC noise", home, scenes, "device", filter=watching),
+        make_technique("edge cache", "the edge's cache answers equal pictures", away, popular, "edge", cache=CacheConfig()),
+        make_technique("device cache", "the device's cache answers equal pictures", home, popular, "device", cache=CacheConfig()),
+        make_technique("similar cache", "the edge's cache answers similar pictures; SYNTHETIC noise", away, noisy, "edge", cache=similar),
+        make_technique(
+            "input filter", "the device skips frames of a still scene; SYNTHETIC noise", home, scenes, "device", filter=watching
+        ),
     )
 
 
-def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+def make_sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
     """Techniques of an edge that also serves another tenant; all requests run on the edge."""
-    away = _full_model(cost_model, 0)
+    away = _find_full_model(cost_model, 0)
     job_s = float(cost_model.mean("edge_s")[cost_model.find(away)])
 
-    def technique(name: str, what: str, per_s: float, off: Topology, on: Topology) -> Technique:
+    def make_technique(name: str, what: str, per_s: float, off: Topology, on: Topology) -> Technique:
         rate_per_s = min(max(per_s, 1.0), MAX_NEIGHBOUR_PER_S)
         busy = replace(scenario, background=BackgroundConfig(rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, tenant=NEIGHBOUR))
         return Technique(
@@ -172,26 +178,26 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
             on=TechniqueTrial(scenario=replace(busy, topology=on), decision=away),
         )
 
-    plain = scenario.topology.without_reuse().without_sharing()
+    plain = scenario.topology.strip_reuse().strip_sharing()
     two_edges = replace(plain, num_edges=2)
     own_per_s = scenario.workload.rate_per_s
     tenants = TenancyConfig(tenants=(TenantConfig(name=DEFAULT_TENANT), TenantConfig(name=NEIGHBOUR)))
     return (
-        technique(
+        make_technique(
             "dynamic batching",
             f"the edge runs up to {MAX_BATCH} equal requests as a batch{', MODELLED' if scenario.topology.edge.emulated else ''}",
             BATCHING_LOAD / job_s - own_per_s,
             off=plain,
             on=replace(plain, edge=replace(plain.edge, batching=BatchingConfig(max_batch=MAX_BATCH))),
         ),
-        technique(
+        make_technique(
             "multi-tenancy",
             "the edge has fair queueing for two tenants in place of one queue",
             FLOOD_LOAD / job_s,
             off=plain,
             on=replace(plain, edge=replace(plain.edge, tenancy=tenants)),
         ),
-        technique(
+        make_technique(
             "routes",
             "the device chooses between its busy edge and an idle one",
             HOME_EDGE_LOAD / job_s - own_per_s,
@@ -201,14 +207,14 @@ def sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Techn
     )
 
 
-def _on_device(cost_model: CostModel) -> Decision:
+def _find_on_device(cost_model: CostModel) -> Decision:
     """The device runs the full model, or the first model of a task."""
     if cost_model.models:
         return _find(cost_model, (1, 1), 0)
-    return _full_model(cost_model, cost_model.exit_ends[-1])
+    return _find_full_model(cost_model, cost_model.exit_ends[-1])
 
 
-def _full_model(cost_model: CostModel, cut: int) -> Decision:
+def _find_full_model(cost_model: CostModel, cut: int) -> Decision:
     """The device runs the stages before `cut`, and the edge the others."""
     return _find(cost_model, (cut, cost_model.exit_ends[-1]), len(cost_model.exit_ends) - 1)
 
@@ -220,12 +226,12 @@ def _find(cost_model: CostModel, cuts: tuple[int, int], exit: int) -> Decision:
     return wanted
 
 
-def _best_split(cost_model: CostModel) -> Decision:
+def _find_best_split(cost_model: CostModel) -> Decision:
     """The device-edge split with the lowest latency on idle nodes and the profiled uplink."""
 
-    def latency_s(decision: Decision) -> float:
+    def estimate_latency_s(decision: Decision) -> float:
         exit_path = cost_model.exit_path_decision.index(cost_model.find(decision))
         sending_s = cost_model.uplink_bytes[exit_path] / cost_model.uplink.rate_bytes_per_s
         return cost_model.device_s[exit_path] + sending_s + cost_model.edge_s[exit_path]
 
-    return min((_full_model(cost_model, cut) for cut in range(1, cost_model.exit_ends[-1])), key=latency_s)
+    return min((_find_full_model(cost_model, cut) for cut in range(1, cost_model.exit_ends[-1])), key=estimate_latency_s)

@@ -14,7 +14,7 @@ from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.pictures import find_pictures, read_picture
-from drlctl.runtime.video import is_video, read_frames, without_password
+from drlctl.runtime.video import hide_password, is_video, read_frames
 
 MIN_FRAMES = 16
 DIVISORS = (1, 2, 4, 8)
@@ -42,7 +42,7 @@ def encode_frames(source: str, count: int) -> FramesBySize:
     if len(sizes) < MIN_FRAMES or len(set(sizes)) > 1:
         raise InvalidDataset(
             f"expected at least {MIN_FRAMES} frames of one size, got {len(sizes)} frames of {len(set(sizes))} sizes from"
-            f" {without_password(source)}; give a video, or a folder with the pictures of one camera"
+            f" {hide_password(source)}; give a video, or a folder with the pictures of one camera"
         )
     return frames
 

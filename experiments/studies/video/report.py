@@ -23,7 +23,7 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
     """The strategies on the second half.  The first is the golden setting, and the second the best of the ranking."""
 
 
-def video_report(run: VideoRun) -> Report:
+def make_video_report(run: VideoRun) -> Report:
     """The advice, the conditions, and the tables of settings and strategies."""
     golden, fixed, *_ = run.rows
     if fixed.settings == golden.settings:

@@ -10,7 +10,7 @@ import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.device_session import device_session
+from drlctl.experiments.running.device_session import open_device_session
 from drlctl.experiments.studies.video.frames import JPEG_QUALITY, FramesBySize
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun
 from drlctl.experiments.studies.video.strategies import NUM_CANDIDATES, Analysis, CameraTuner, CostName, FrameCost
@@ -40,7 +40,7 @@ def analyse_frames(
             raise InvalidInput(f"{manifest.model} has other classes than {manifests[0].model}; add both with the same --classes")
     num_frames = len(next(iter(frames.values())))
     answers: dict[str, list[Analysis]] = {}
-    with device_session(scenario.topology.without_reuse(), model_dirs) as session:
+    with open_device_session(scenario.topology.strip_reuse(), model_dirs) as session:
         for number in range(num_frames):  # the views take turns, so that other load on the host slows them alike
             progress("detecting objects", number / num_frames)
             for manifest, size in product(manifests, frames):
@@ -85,7 +85,7 @@ def compare_settings(
             f"target: F1 {target:g} at the least {cost}; one recording gives no intervals",
             f"costs are means per frame of the camera, which sends JPEG files of quality {JPEG_QUALITY}; the device's energy is MODELLED",
         ),
-        emulation=tuple(scenario.topology.emulation_notice()),
+        emulation=tuple(scenario.topology.describe_emulation()),
         ranking=tuple(tuner.score_fixed(str(place), setting, first) for place, setting in enumerate(ranking, 1)),
         rows=(
             tuner.score_fixed("golden", tuner.golden, second),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
-from drlctl.runtime.inference.cache.key import Question, question_of
+from drlctl.runtime.inference.cache.key import Question, make_question
 from drlctl.runtime.inference.cache.results import CacheConfig, ResultCache
 
-__all__ = ["CacheConfig", "Fingerprint", "Question", "ResultCache", "Sketcher", "question_of"]
+__all__ = ["CacheConfig", "Fingerprint", "Question", "ResultCache", "Sketcher", "make_question"]

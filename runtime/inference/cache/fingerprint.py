@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.thumbnails import block_means
+from drlctl.runtime.inference.thumbnails import average_blocks
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -45,7 +45,7 @@ class Sketcher:
 
     def __init__(self, specs: Sequence[TensorSpec]) -> None:
         self._shapes = [spec.shape for spec in specs]
-        num_values = sum(math.prod(_pooled_shape(shape)) for shape in self._shapes)
+        num_values = sum(math.prod(_pool_shape(shape)) for shape in self._shapes)
         self._directions = np.random.default_rng(0).standard_normal((num_values, SKETCH_BITS), dtype=np.float32)
 
     def sketch(self, tensors: Sequence[np.ndarray]) -> bytes | None:
@@ -57,7 +57,7 @@ class Sketcher:
             raise InvalidTensor(f"expected tensors of shapes {self._shapes}, got {[tensor.shape for tensor in tensors]}")
         with np.errstate(over="ignore", invalid="ignore"):  # inputs that overflow are not finite, and have no sketch
             if tensors:
-                values = np.concatenate([_centred(tensor) for tensor in tensors])
+                values = np.concatenate([_pool_and_centre(tensor) for tensor in tensors])
             else:
                 values = np.empty(0, dtype=np.float32)
         if not values.any() or not np.isfinite(values).all():
@@ -65,23 +65,23 @@ class Sketcher:
         return np.packbits(values @ self._directions > 0).tobytes()
 
 
-def _pooled_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
+def _pool_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
     if len(shape) < 2:
         return shape
     return (*shape[:-2], *(min(extent, MAX_SIDE) for extent in shape[-2:]))
 
 
-def _centred(tensor: np.ndarray) -> np.ndarray:
+def _pool_and_centre(tensor: np.ndarray) -> np.ndarray:
     """Pooled values minus their mean, float32 [num_values]; exactly 0 for constant tensors."""
     if tensor.size == 0:
         return np.empty(0, dtype=np.float32)
-    pooled = tensor if tensor.ndim < 2 else block_means(tensor, MAX_SIDE, MAX_SIDE)
+    pooled = tensor if tensor.ndim < 2 else average_blocks(tensor, MAX_SIDE, MAX_SIDE)
     values = pooled.reshape(-1).astype(np.float32)
     centred: np.ndarray = values - values.mean() if values.min() != values.max() else np.zeros_like(values)
     return centred
 
 
-def payload_digest(payload: Payload) -> bytes:
+def hash_payload(payload: Payload) -> bytes:
     """BLAKE2b-256 of codec, specifications, headers and frames with their lengths.
 
     Equal frames with equal headers decode to equal tensors, so hits need no decoding. The same tensors in two lossless codecs have

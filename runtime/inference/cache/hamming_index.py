@@ -56,7 +56,7 @@ class HammingIndex(Generic[K]):
         if self._words.shape[1] > _LEAST_CAPACITY and 4 * len(self._keys) <= self._words.shape[1]:
             self._resize(self._words.shape[1] // 2)
 
-    def nearest(self, sketch: bytes, max_distance: int) -> tuple[K, int] | None:
+    def find_nearest(self, sketch: bytes, max_distance: int) -> tuple[K, int] | None:
         """The key with the smallest Hamming distance, and the distance; None if it exceeds `max_distance` bits."""
         if not self._keys:
             return None

@@ -42,14 +42,14 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
 
 
-def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: WantsObjects = False) -> Question:
+def make_question(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: WantsObjects = False) -> Question:
     """The question for the tensors of cut `stage` under a decision.
 
     Raises UnknownModel for an exit or a variant that the model does not have.
     """
     if decision.variant not in manifest.variants or decision.exit >= len(manifest.exit_ends):
         raise UnknownModel(f"{manifest.model!r} has no exit {decision.exit} of variant {decision.variant!r}")
-    lossy_cuts = lossy_cuts_of(decision, manifest.end(decision), stage)
+    lossy_cuts = find_lossy_cuts(decision, manifest.end(decision), stage)
     return Question(
         tenant=tenant,
         model=manifest.model,
@@ -64,7 +64,7 @@ def question_of(manifest: Manifest, decision: Decision, *, tenant: str, stage: i
     )
 
 
-def lossy_cuts_of(decision: Decision, end: int, stage: int = 0) -> tuple[int, ...]:
+def find_lossy_cuts(decision: Decision, end: int, stage: int = 0) -> tuple[int, ...]:
     """Cuts from `stage` on at which the decision's codec loses information. `end`: the number of stages before its exit.
 
     At stage 0 this includes cut 0, because the raw input is not encoded yet. At later stages the tensors of the cut itself have already

@@ -14,7 +14,7 @@ from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import CHUNK_BYTES, TensorSpec
 from drlctl.runtime.messages.common import Count, Positive
-from drlctl.runtime.transport.codecs.raw import read_raw, spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec, read_raw
 
 PAGE_ENTRIES = 64
 """Most entries of a page. Requests wait while a node writes or stores one."""
@@ -37,7 +37,7 @@ def write_page(answers: Iterable[StoredAnswer]) -> tuple[np.ndarray, int | None]
     rows = list[_Row]()
     num_bytes = 0
     for answer in answers:
-        tensors = [(spec_of(tensor), tensor.tobytes()) for tensor in answer.tensors]
+        tensors = [(make_tensor_spec(tensor), tensor.tobytes()) for tensor in answer.tensors]
         rows.append(_Row(answer.number, answer.question, answer.key.digest, answer.key.sketch, tensors, answer.left_s))
         num_bytes += sum(tensor.nbytes for tensor in answer.tensors)
         if len(rows) == PAGE_ENTRIES or num_bytes >= CHUNK_BYTES:

@@ -119,7 +119,7 @@ class ResultCache:
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
         """The answer for an equal input, else for the most similar one within the bound, else None."""
         self._expire(at_s)
-        hit = self._hit((question, key.digest), "exact") or self._similar(question, key.sketch)
+        hit = self._use_entry((question, key.digest), "exact") or self._find_similar(question, key.sketch)
         self.counters["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
@@ -136,7 +136,7 @@ class ResultCache:
         place = (question, key.digest)
         if place in self._by_use:
             self._evict(place, "replaced")
-        num_bytes = entry_bytes(question, key, tensors)
+        num_bytes = count_entry_bytes(question, key, tensors)
         if num_bytes > self._config.max_bytes:
             self.counters["refused"] += 1
             return False
@@ -145,7 +145,7 @@ class ResultCache:
         self.num_bytes += num_bytes
         self.counters["stored"] += 1
         expires_at_s = self._at_s + min(self._config.ttl_s, left_s)
-        entry = _Entry(tuple(_frozen(tensor) for tensor in tensors), owner, self.counters["stored"], key, num_bytes, expires_at_s)
+        entry = _Entry(tuple(_copy_read_only(tensor) for tensor in tensors), owner, self.counters["stored"], key, num_bytes, expires_at_s)
         self._by_use[place] = self._by_age[place] = entry
         if left_s < self._config.ttl_s:
             heapq.heappush(self._early, (expires_at_s, entry.number, place))
@@ -153,7 +153,7 @@ class ResultCache:
             self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(key.digest, key.sketch)
         return True
 
-    def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
+    def list_newer(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
         """The entries that were stored after the one with this number, in order. The cache must not change meanwhile."""
         self._expire(at_s)
         for (question, _), entry in self._by_age.items():
@@ -167,7 +167,7 @@ class ResultCache:
         for place in gone:
             self._evict(place, "invalidated")
 
-    def _hit(self, place: _Place, kind: Literal["exact", "similar"]) -> Hit | None:
+    def _use_entry(self, place: _Place, kind: Literal["exact", "similar"]) -> Hit | None:
         """The answer at a place, which becomes the most recently used."""
         entry = self._by_use.get(place)
         if entry is None:
@@ -175,20 +175,20 @@ class ResultCache:
         self._by_use.move_to_end(place)
         return Hit(tensors=entry.tensors, kind=kind)
 
-    def _similar(self, question: Question, sketch: bytes | None) -> Hit | None:
+    def _find_similar(self, question: Question, sketch: bytes | None) -> Hit | None:
         bound = self._config.max_distance
         index = self._indices.get(question)
         if index is not None and sketch is not None and bound is not None:
-            found = index.nearest(sketch, bound)
+            found = index.find_nearest(sketch, bound)
         else:
             found = None
         if found is None:
             return None
-        return self._hit((question, found[0]), "similar")
+        return self._use_entry((question, found[0]), "similar")
 
     def _check(self, question: Question, key: Fingerprint) -> None:
         if len(key.digest) != DIGEST_BYTES:
-            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use payload_digest()")
+            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use hash_payload()")
         index = self._indices.get(question)
         if index is not None and key.sketch is not None and len(key.sketch) != index.num_bytes:
             raise InvalidInput(f"expected a sketch of {index.num_bytes} bytes, got {len(key.sketch)}; use one Sketcher for a question")
@@ -214,14 +214,14 @@ class ResultCache:
                 del self._indices[question]
 
 
-def entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:
+def count_entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:
     """Size of an entry in the budget: its answer, key, sketch with the index's capacity, and Python objects."""
     sketch_bytes = SKETCH_ROOM * len(key.sketch or b"")
     answer_bytes = sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES for tensor in tensors)
     return ENTRY_OVERHEAD_BYTES + question.num_bytes + key.num_bytes + sketch_bytes + answer_bytes
 
 
-def _frozen(tensor: np.ndarray) -> np.ndarray:
+def _copy_read_only(tensor: np.ndarray) -> np.ndarray:
     """A read-only copy, because the caller's array may change, or be a view of a larger one."""
     copy = np.array(tensor, order="C")
     copy.flags.writeable = False

@@ -34,7 +34,7 @@ def describe(manifest: Manifest) -> list[Setting]:
     """The settings of a user's network.  Empty for a model that records no origins, such as one of the zoo."""
     if not manifest.origins:
         return []
-    rows = [*_inputs(manifest), *_outputs(manifest)]
+    rows = [*_describe_inputs(manifest), *_describe_outputs(manifest)]
     return [Setting(option, value, manifest.origins.get(name, ASSUMED)) for name, option, value in rows]
 
 
@@ -42,17 +42,17 @@ Row = tuple[str, str, str]
 """The name of a setting, its option, and its value."""
 
 
-def _inputs(manifest: Manifest) -> Iterator[Row]:
+def _describe_inputs(manifest: Manifest) -> Iterator[Row]:
     if manifest.pictures is not None:
         yield "size", "--input", f"pictures of {manifest.frame.width} x {manifest.frame.height} pixels"
-        yield from _pictures(manifest, manifest.pictures)
+        yield from _describe_pictures(manifest, manifest.pictures)
     if manifest.sampling_rate_hz:
         yield "sampling_rate_hz", "--sampling-rate", f"{manifest.sampling_rate_hz} Hz, the mean of all channels"
         yield "standardise", "--standardise", "to the mean 0 and the variance 1" if manifest.standardises_sounds else "no, in -1..1"
-        yield "size", "--input", _sound_length(manifest)
+        yield "size", "--input", _describe_length(manifest)
 
 
-def _pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
+def _describe_pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
     _, channels, height, width = manifest.input.shape
     yield "fit", "--fit", _FITS[pictures.fit]
     if pictures.fit == "crop":
@@ -69,7 +69,7 @@ def _pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
     yield "std", "--std", ",".join(f"{number:g}" for number in pictures.std)
 
 
-def _sound_length(manifest: Manifest) -> str:
+def _describe_length(manifest: Manifest) -> str:
     shape = manifest.own_inputs[0].shape if manifest.own_inputs else manifest.input.shape
     length = f"{max(manifest.input.shape) / manifest.sampling_rate_hz:.3g} s"
     if shape is None or shape[-1] is None:
@@ -77,7 +77,7 @@ def _sound_length(manifest: Manifest) -> str:
     return f"sounds of {length}; longer ones are cut, and shorter ones padded"
 
 
-def _outputs(manifest: Manifest) -> Iterator[Row]:
+def _describe_outputs(manifest: Manifest) -> Iterator[Row]:
     reading = manifest.reading
     read = ", ".join(manifest.output_names[index] for index in reading.outputs)
     source = f", from {read}" if len(reading.outputs) < len(manifest.output_names) else ""

@@ -24,7 +24,7 @@ def check_fittable(spec: ModelSpec) -> None:
         check_exists(Path(spec.dataset))
 
 
-def fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> ModelSpec:
+def make_fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> ModelSpec:
     """The specification with other weights and classes.  Preprocessing, cuts, variants and exits stay.
 
     `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.

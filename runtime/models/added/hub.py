@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, unknown_name
+from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.models.added.published import CONFIG, MODULES, POOLING, PREPROCESSOR, config_folder, read_config
+from drlctl.runtime.models.added.published import CONFIG, MODULES, POOLING, PREPROCESSOR, find_config_folder, read_config
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def fetch(target: str) -> Fetched:
     if parts is None:
         raise UnknownModel(f"expected {SCHEME}OWNER/NAME[@REVISION][/PATH.onnx], like {SCHEME}microsoft/resnet-50; got {target!r}")
     repository = parts["repository"]
-    files, revision = _listing(repository, parts["revision"], target)
+    files, revision = _list_files(repository, parts["revision"], target)
     name = repository.partition("/")[2]
 
     def get(*wanted: str) -> list[Path]:
@@ -63,7 +63,7 @@ def fetch(target: str) -> Fetched:
     weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
     if weights and CONFIG in files and not parts["path"]:
         folder = get(*_CONFIGURATIONS)[0].parent
-        _loadable_config(folder, target)
+        _read_safe_config(folder, target)
         get(*weights)
         return Fetched(name, folder, None)
     path = _choose_graph(target, parts["path"], sorted(file for file in files if file.endswith(".onnx")))
@@ -73,12 +73,12 @@ def fetch(target: str) -> Fetched:
     [onnx_file] = get(path)
     get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
     get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in _CONFIGURATIONS))
-    return Fetched(name, config_folder(onnx_file), onnx_file)
+    return Fetched(name, find_config_folder(onnx_file), onnx_file)
 
 
 def download(repository: str, file: str, revision: str | None = None) -> Path:
     """One file of a repository.  Raises UnknownModel, MissingExtra, and PeerLost if the hub does not answer."""
-    with _hub(f"{SCHEME}{repository}/{file}") as hub:
+    with _use_hub(f"{SCHEME}{repository}/{file}") as hub:
         return Path(hub.hf_hub_download(repository, file, revision=revision))
 
 
@@ -88,20 +88,20 @@ def network(folder: str, is_pooled: bool = False) -> Any:
     `is_pooled`: the network returns only the tokens' vectors, because `pooler_output` looks like the sentence embedding, but is not.
     Raises InvalidModel and MissingExtra.
     """
-    config = _loadable_config(Path(folder), folder)
+    config = _read_safe_config(Path(folder), folder)
     if "pretrained_cfg" in config:
-        made = _timm_network(folder)
+        made = _load_timm(folder)
     else:
-        made = _transformers_network(folder, str(config["architectures"][0]))
+        made = _load_transformers(folder, str(config["architectures"][0]))
     if is_pooled:
         made.register_forward_hook(lambda _module, _inputs, outputs: {TOKENS: outputs[TOKENS]})
     return made.float().eval()
 
 
-def _listing(repository: str, revision: str | None, target: str) -> tuple[set[str], str | None]:
+def _list_files(repository: str, revision: str | None, target: str) -> tuple[set[str], str | None]:
     """The names of a repository's files, and the revision from which to take them.  Without a connection, it lists the cached files."""
     try:
-        with _hub(target) as hub:
+        with _use_hub(target) as hub:
             return {file.rfilename for file in hub.model_info(repository, revision=revision).siblings}, revision
     except PeerLost as lost:
         needed = [CONFIG, PREPROCESSOR]  # by default, the cache would need all files of the repository
@@ -115,7 +115,7 @@ def _listing(repository: str, revision: str | None, target: str) -> tuple[set[st
 
 def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:
     if path and path not in graphs:
-        raise UnknownModel(f"{target}: {unknown_name('ONNX file', path, graphs)}")
+        raise UnknownModel(f"{target}: {describe_unknown_name('ONNX file', path, graphs)}")
     if not graphs:
         raise InvalidModel(
             f"{target} has neither an ONNX file nor {CONFIG} with {WEIGHTS}; other files, such as pytorch_model.bin, can contain code;"
@@ -126,7 +126,7 @@ def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:
     return path or graphs[0]
 
 
-def _loadable_config(folder: Path, what: str) -> dict[str, Any]:
+def _read_safe_config(folder: Path, what: str) -> dict[str, Any]:
     config = read_config(folder)
     advice = f"export the model to ONNX, or name an ONNX file of the hub: {SCHEME}OWNER/NAME/PATH.onnx"
     if "auto_map" in config:
@@ -139,15 +139,15 @@ def _loadable_config(folder: Path, what: str) -> dict[str, Any]:
     return config
 
 
-def _timm_network(folder: str) -> Any:
-    made = _package("timm", "timm").create_model(f"local-dir:{folder}", pretrained=False)  # timm's own loader also reads pickles
-    state = _package("safetensors.torch", "train").load_file(Path(folder) / WEIGHTS)
+def _load_timm(folder: str) -> Any:
+    made = _import_package("timm", "timm").create_model(f"local-dir:{folder}", pretrained=False)  # timm's own loader also reads pickles
+    state = _import_package("safetensors.torch", "train").load_file(Path(folder) / WEIGHTS)
     made.load_state_dict(state)
     return made
 
 
-def _transformers_network(folder: str, architecture: str) -> Any:
-    transformers = _package("transformers", "hub")
+def _load_transformers(folder: str, architecture: str) -> Any:
+    transformers = _import_package("transformers", "hub")
     kind = getattr(transformers, architecture, None)
     if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
         raise InvalidModel(
@@ -166,24 +166,24 @@ def _transformers_network(folder: str, architecture: str) -> Any:
         raise InvalidModel(f"{folder} lacks weights of {architecture}, which would be random: {', '.join(missing[:5])}")
     made.config.use_cache = False
 
-    def answer(_module: object, _inputs: object, outputs: Mapping[str, Any]) -> dict[str, Any]:
+    def select_outputs(_module: object, _inputs: object, outputs: Mapping[str, Any]) -> dict[str, Any]:
         if architecture.endswith("ForObjectDetection"):
             return {name: outputs[name] for name in ("logits", "pred_boxes")}
         return {name: value for name, value in outputs.items() if name not in _CACHES}
 
-    made.register_forward_hook(answer)  # unlike a wrapper, a hook keeps the names of the arguments
+    made.register_forward_hook(select_outputs)  # unlike a wrapper, a hook keeps the names of the arguments
     return made
 
 
-def _package(name: str, extra: str) -> Any:
+def _import_package(name: str, extra: str) -> Any:
     with needs_extra(extra, "this model"):
         return importlib.import_module(name)
 
 
 @contextmanager
-def _hub(what: str) -> Iterator[Any]:
+def _use_hub(what: str) -> Iterator[Any]:
     """The package huggingface_hub, with drlctl's errors in place of its own."""
-    hub = _package("huggingface_hub", "hub")
+    hub = _import_package("huggingface_hub", "hub")
     try:
         yield hub
     except Exception as exc:  # the classes for failed connections depend on its version

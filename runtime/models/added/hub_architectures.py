@@ -21,7 +21,7 @@ _FETCHES = re.compile(
 """Matches configuration keys that can make transformers load files or code, unless their value is null, false or empty."""
 
 
-def architecture_of(folder: Path) -> tuple[str, dict[str, Any]]:
+def read_architecture(folder: Path) -> tuple[str, dict[str, Any]]:
     """The factory and the arguments that make the network of a model from the hub, whose configuration is in this folder."""
     config = read_config(folder)
     if "pretrained_cfg" in config:

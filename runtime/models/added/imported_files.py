@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.runtime.files import models_dir, write_atomically
+from drlctl.runtime.files import get_models_dir, write_atomically
 from drlctl.runtime.models.datasets import check_exists
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.folders import IMPORTED
@@ -16,7 +16,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
-def with_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
+def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
     """Apply the options that `add` and `build` share to a network's specification: name, variants, data and weights.
 
     Raises InvalidDataset, InvalidModel and InvalidConfig.
@@ -45,7 +45,7 @@ def with_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> M
 
 def import_file(content: bytes, suffix: str, cache: Path | None = None) -> str:
     """Keep a file beside the user's models, or those in `cache`, and return its path.  Its name is the SHA-256 of its content."""
-    path = models_dir(cache) / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
+    path = get_models_dir(cache) / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, content)
     return str(path)

@@ -36,21 +36,21 @@ _FAMILIES = {
 """Layout of boxes -> the usual preprocessing of such detectors.  Source: the example programs of their makers."""
 
 
-def module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
+def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
     """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of a picture's size.
 
     Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
-        return [_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
+        return [_make_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
     shape = options.shape or ((1, 3, *picture) if picture else ())
     if not shape:
         raise InvalidConfig("the input is unknown; give pictures, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
-    further = [_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
-    return [_type("input", options.dtype, shape), *further]
+    further = [_make_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
+    return [_make_type("input", options.dtype, shape), *further]
 
 
-def typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
+def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
 
     `length`: for variable axes other than the first axis and those of a picture.  Raises InvalidModel and InvalidConfig.
@@ -83,7 +83,7 @@ def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
     return not further and first.dtype == "float32" and sum(extent > 1 for extent in first.shape) == 1
 
 
-def with_channels(own: TensorType, shape: Sequence[int]) -> TensorType:
+def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
     """The input's type, with the number of channels filled in if only `shape`, from --input, shows that they come last."""
     declared = own.shape or (None,) * 4
     if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(msgspec.structs.replace(own, shape=tuple(shape))):
@@ -99,7 +99,7 @@ def can_take_pictures(types: Sequence[TensorType]) -> bool:
     return not further and is_numeric and len(shape) == 4 and shape[0] in (1, None) and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
 
 
-def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
+def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
     """The specification of a network's picture, uint8 [1, C, H, W], and whether its size is fixed.
 
     `size`: the size to use if it is not fixed.
@@ -120,7 +120,7 @@ def pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple
     return TensorSpec(shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"), bool(height and width)
 
 
-def assumed_pictures(known: Settings, channels: int) -> list[Source]:
+def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
     """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's pictures are cropped."""
     if known.answer == BOXES:
         family = _FAMILIES.get(known.boxes or "", Settings())
@@ -138,7 +138,7 @@ def assumed_pictures(known: Settings, channels: int) -> list[Source]:
     return [Source(ASSUMED, family), Source(ASSUMED, values)]
 
 
-def adapted_pictures(published: Settings, known: Settings) -> Source:
+def adapt_preprocessing(published: Settings, known: Settings) -> Source:
     """The published settings that change if the size or the colour order differs from the maker's.  They override the maker's."""
     changes: dict[str, Any] = {}
     if published.size and published.resize and known.size and known.size != published.size:
@@ -148,7 +148,7 @@ def adapted_pictures(published: Settings, known: Settings) -> Source:
     return Source(ASSUMED, Settings(**changes))
 
 
-def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:
+def make_picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:
     """The preprocessing of complete settings, for a network with this input.  Raises InvalidConfig."""
     values = {name: getattr(settings, name) for name in PICTURE_SETTINGS}
     if own.dtype == "uint8":
@@ -165,7 +165,7 @@ def picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureS
     return pictures
 
 
-def _type(name: str, dtype: str, shape: Sequence[int]) -> TensorType:
+def _make_type(name: str, dtype: str, shape: Sequence[int]) -> TensorType:
     try:
         return msgspec.convert({"name": name, "dtype": dtype, "shape": shape}, TensorType)
     except msgspec.ValidationError as exc:

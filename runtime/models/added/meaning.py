@@ -17,8 +17,8 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, PROBABILITIES, TENSORS, Reading
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, unknown_name
-from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, yolo_cells
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, describe_unknown_name
+from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, list_yolo_cells
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 
@@ -50,22 +50,22 @@ def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> 
     `given`: the user's options.  Raises InvalidInput if the outputs cannot have this meaning.
     """
     known, _ = merge([given, *published])
-    kind = _kind(given.settings, known, seen)
+    kind = _infer_kind(given.settings, known, seen)
     answer = kind.settings.answer or known.answer
     if answer not in KINDS:
-        raise InvalidConfig(unknown_name("kind of answer", str(answer), sorted(KINDS)))
+        raise InvalidConfig(describe_unknown_name("kind of answer", str(answer), sorted(KINDS)))
     sources = [given, kind, *published]
     if answer in (CLASS, LABELS):
-        return _with_scores(sources, seen)
+        return _interpret_scores(sources, seen)
     if answer == BOXES:
-        return _with_boxes(sources, seen)
+        return _interpret_boxes(sources, seen)
     names = known.output.split(",") if known.output else list(seen.outputs)
-    reading = Reading(outputs=tuple(_index(name, seen) for name in names))
+    reading = Reading(outputs=tuple(_find_index(name, seen) for name in names))
     KINDS[str(answer)].summarise([seen.outputs[name] for name in names])
     return sources, reading
 
 
-def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
+def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     """Infer the kind of the answer.  The result has no settings if another source already gives the kind."""
     if given.boxes and not given.answer:
         return Source(OPTION, Settings(answer=BOXES))
@@ -75,11 +75,11 @@ def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
         return Source("the labels of --data", Settings() if known.answer == CLASS else Settings(answer=CLASS))
     if known.answer:
         return Source(ASSUMED, Settings())
-    if seen.size and _named_layout(seen):
+    if seen.size and _find_layout_by_name(seen):
         return Source(ASSUMED, Settings(answer=BOXES))
     if "SVMClassifier" in seen.last_operators.values():  # its label need not be the class with the highest score
         return Source(UNKNOWN, Settings(answer=TENSORS))
-    name = _scores_name(known, seen)
+    name = _find_scores_name(known, seen)
     if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
         return Source(UNKNOWN, Settings(answer=TENSORS))
     last = seen.last_operators.get(name, "")
@@ -104,10 +104,10 @@ def _kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 # Classes and labels
 
 
-def _scores_name(known: Settings, seen: TrialRun) -> str | None:
+def _find_scores_name(known: Settings, seen: TrialRun) -> str | None:
     """The output that is named, or else the only one that can have a score for each class, or else the only single score."""
     names = [known.output] if known.output else list(seen.outputs)
-    rows = [name for name in names if _is_row(list(seen.outputs.values())[_index(name, seen)])]
+    rows = [name for name in names if _is_row(list(seen.outputs.values())[_find_index(name, seen)])]
     fitting = [name for name in rows if seen.outputs[name].size > 1] or rows
     return fitting[0] if len(fitting) == 1 else None
 
@@ -118,12 +118,13 @@ def _is_row(tensor: np.ndarray) -> bool:
     return tensor.dtype.kind == "f" and size > 0 and tensor.shape in {(), (size,), (1, size), (1, size, 1, 1)}
 
 
-def _with_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
+def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     known, _ = merge(sources)
-    name = _scores_name(known, seen)
+    name = _find_scores_name(known, seen)
     if name is None:
         raise InvalidModel(
-            f"a classifier must return one tensor of logits or probabilities [1, C], got {_shapes(seen)}; name it with --output, or give"
+            f"a classifier must return one tensor of logits or probabilities [1, C], got {_format_shapes(seen)};"
+            " name it with --output, or give"
             " --exits if they are exits; for another kind of network, give --answer tensors and data without labels"
         )
     scores = seen.outputs[name]
@@ -138,27 +139,29 @@ def _with_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], R
     elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
         sources = [sources[0], Source("their sum of 1", Settings(scores=PROBABILITIES)), *sources[1:]]
     sources = [*sources, Source(GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED, Settings(scores=LOGITS))]
-    return sources, msgspec.structs.replace(_reading(merge(sources)[0], [_index(name, seen)]), is_binary=is_binary)
+    return sources, msgspec.structs.replace(_make_reading(merge(sources)[0], [_find_index(name, seen)]), is_binary=is_binary)
 
 
 # ----------------------------------------------------------------
 # Boxes
 
 
-def _with_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
+def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     if seen.size is None:
         raise InvalidModel("boxes need a network for pictures; give pictures as data, or --answer tensors")
     known, _ = merge(sources)
-    name = known.boxes or _named_layout(seen) or _shaped_layout(seen, seen.size)
+    name = known.boxes or _find_layout_by_name(seen) or _find_layout_by_shape(seen, seen.size)
     if name not in LAYOUTS:
         layouts = "; ".join(f"{name}: {layout.shapes}" for name, layout in LAYOUTS.items())
-        raise InvalidModel(f"name the layout of a detector's answer with --boxes, got {name!r} and {_shapes(seen)}. Layouts are {layouts}")
+        raise InvalidModel(
+            f"name the layout of a detector's answer with --boxes, got {name!r} and {_format_shapes(seen)}. Layouts are {layouts}"
+        )
     layout = LAYOUTS[name]
     default = Reading()
     overlap = default.max_overlap if layout.has_duplicates else 1.0
     sources = [*sources, Source(ASSUMED, Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap))]
-    names = known.output.split(",") if known.output else _layout_outputs(name, seen)
-    reading = _reading(merge(sources)[0], [_index(each, seen) for each in names])
+    names = known.output.split(",") if known.output else _list_layout_outputs(name, seen)
+    reading = _make_reading(merge(sources)[0], [_find_index(each, seen) for each in names])
     find_objects(list(seen.outputs.values()), reading, seen.size)
     if known.classes and layout.classes:
         axis, others = layout.classes
@@ -168,16 +171,18 @@ def _with_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Re
     return sources, reading
 
 
-def _layout_outputs(name: str, seen: TrialRun) -> list[str]:
+def _list_layout_outputs(name: str, seen: TrialRun) -> list[str]:
     """Names of the outputs that a layout reads."""
     layout = LAYOUTS[name]
     found = [next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs]
     if not all(found):
-        raise InvalidModel(f"the layout {name} has {layout.shapes}, got {_shapes(seen)}; name these outputs in this order: --output A,B")
+        raise InvalidModel(
+            f"the layout {name} has {layout.shapes}, got {_format_shapes(seen)}; name these outputs in this order: --output A,B"
+        )
     return found or list(seen.outputs)[: layout.num_unnamed]
 
 
-def _named_layout(seen: TrialRun) -> str | None:
+def _find_layout_by_name(seen: TrialRun) -> str | None:
     """The layout whose names the outputs have."""
     if seen.outputs.keys() == {"scores", "boxes"} and seen.last_operators.get("scores") == "Softmax":
         return "ssd"
@@ -188,13 +193,13 @@ def _named_layout(seen: TrialRun) -> str | None:
     return None
 
 
-def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
+def _find_layout_by_shape(seen: TrialRun, size: Size) -> str | None:
     """The only layout with the shape of the only output.  [1, N, 5 + K] with a candidate for each cell may be decoded or not."""
     first, *others = seen.outputs.values()
     if others or first.ndim < 2:
         return None
     rows, columns = first.shape[-2:]
-    cells = len(yolo_cells(size))
+    cells = len(list_yolo_cells(size))
     fitting = {"yolov8": columns == cells, "yolov5": rows == 3 * cells, "rows": columns == 6 and rows not in (cells, 3 * cells)}
     fitting["yolo-nas"] = first.ndim == 2 and columns == 7
     names = [name for name, fits in fitting.items() if fits]
@@ -204,7 +209,7 @@ def _shaped_layout(seen: TrialRun, size: Size) -> str | None:
 # ----------------------------------------------------------------
 
 
-def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
+def _make_reading(settings: Settings, outputs: Sequence[int]) -> Reading:
     if settings.answer == BOXES:
         names = ("boxes", "min_confidence", "max_overlap")
     else:
@@ -215,12 +220,12 @@ def _reading(settings: Settings, outputs: Sequence[int]) -> Reading:
         raise InvalidConfig(f"a setting of the outputs is invalid: {exc}; `drlctl models add --help` has the choices") from exc
 
 
-def _index(name: str, seen: TrialRun) -> int:
+def _find_index(name: str, seen: TrialRun) -> int:
     """The position of a named output.  Raises InvalidInput for an output that does not exist."""
     if name not in seen.outputs:
-        raise InvalidInput(unknown_name("output", name, list(seen.outputs)))
+        raise InvalidInput(describe_unknown_name("output", name, list(seen.outputs)))
     return list(seen.outputs).index(name)
 
 
-def _shapes(seen: TrialRun) -> str:
+def _format_shapes(seen: TrialRun) -> str:
     return ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in seen.outputs.items())

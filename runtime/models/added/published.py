@@ -38,24 +38,24 @@ Positive = Annotated[float, Meta(ge=1e-6, le=1e6)]
 Share = Annotated[float, Meta(ge=0.01, le=2)]
 
 
-def published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list[Source]:
+def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list[Source]:
     """The settings in the metadata of an ONNX file and in a model's folder, the most specific first.
 
     Raises InvalidModel for a value of the wrong type.  A `config.json` of another program is ignored.
     """
-    sources = _ultralytics(metadata) or _find_class_names(metadata)
+    sources = _read_ultralytics(metadata) or _find_class_names(metadata)
     if folder is not None:
         config = read_config(folder)
         if (folder / PREPROCESSOR).is_file():
-            sources += _preprocessor(folder / PREPROCESSOR, str(config.get("model_type")))
+            sources += _read_preprocessor(folder / PREPROCESSOR, str(config.get("model_type")))
         if "pretrained_cfg" in config:
-            sources += _timm(_checked(config, _Timm, folder / CONFIG))
+            sources += _read_timm(_convert(config, _Timm, folder / CONFIG))
         elif config.keys() & {"architectures", "id2label"}:
-            sources.append(Source(CONFIG, _meaning(_checked(config, _Transformers, folder / CONFIG))))
+            sources.append(Source(CONFIG, _infer_meaning(_convert(config, _Transformers, folder / CONFIG))))
     return sorted((source for source in sources if source.settings != Settings()), key=lambda source: source.origin == ASSUMED)
 
 
-def config_folder(onnx_file: Path) -> Path:
+def find_config_folder(onnx_file: Path) -> Path:
     """The folder with the configuration of an ONNX file.  Links are not resolved, because the hub's cache consists of links."""
     folder = onnx_file.absolute().parent
     has_own = (folder / CONFIG).is_file() or (folder / PREPROCESSOR).is_file()
@@ -85,17 +85,17 @@ def _parse(path: Path, kind: type[T]) -> T:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as exc:
         raise InvalidModel(f"cannot read {path} as JSON: {exc}; correct or remove it") from exc
-    return _checked(content, kind, path)
+    return _convert(content, kind, path)
 
 
-def _checked(content: object, kind: type[T], place: object) -> T:
+def _convert(content: object, kind: type[T], place: object) -> T:
     try:
         return msgspec.convert(content, kind, str_keys=True)
     except msgspec.ValidationError as exc:
         raise InvalidModel(f"{place} has an invalid value: {exc}; correct or remove it") from exc
 
 
-def _names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
+def _order_names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
     """Names in the order of their numbers.  None if the numbers have gaps, or the names are the placeholders of transformers."""
     if isinstance(labels, list):
         labels = dict(enumerate(labels))
@@ -166,42 +166,42 @@ _CONVNEXT_STRETCHES = 384
 """From this size on, ConvNextImageProcessor does not crop."""
 
 
-def _preprocessor(path: Path, model_type: str) -> list[Source]:
+def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
     content = _read(path)
     if "image_processor_type" in content:
         key = "image_processor_type"
     else:
         key = "feature_extractor_type"
-    named = _checked(content.get(key, ""), str, f"{key} in {path}")
+    named = _convert(content.get(key, ""), str, f"{key} in {path}")
     kind = re.sub(r"(ImageProcessor|FeatureExtractor).*|_", "", named or model_type).lower()
     defaults = _DEFAULTS.get(kind, {})
-    processor = _checked(defaults | content, _Processor, path)
+    processor = _convert(defaults | content, _Processor, path)
     if kind == "wav2vec2":
         return [Source(PREPROCESSOR, Settings(sampling_rate_hz=processor.sampling_rate, standardise=processor.do_normalize))]
     if not defaults and not content.keys() & {"size", "image_mean"}:
         return []
     if kind == "mobilevit":
         processor = replace(processor, do_normalize=False)  # it has no such step
-    geometry, exact = _geometry(processor, kind)
+    geometry, exact = _infer_geometry(processor, kind)
     interpolation = None if processor.resample is None else _RESAMPLE.get(processor.resample)
     may_have_own_steps = bool(named) and not defaults
     return [
         Source(PREPROCESSOR if exact and defaults else ASSUMED, geometry),
-        Source(ASSUMED if may_have_own_steps else PREPROCESSOR, replace(_values(processor), interpolation=interpolation)),
+        Source(ASSUMED if may_have_own_steps else PREPROCESSOR, replace(_infer_normalisation(processor), interpolation=interpolation)),
     ]
 
 
-def _geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
+def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     """The settings for resizing and cropping, and whether they give exactly the processor's picture."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
     size = _as_size(processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict))
     if processor.do_center_crop:
-        crop = _sides(_as_size(processor.crop_size, square=True))
+        crop = _get_sides(_as_size(processor.crop_size, square=True))
     else:
         crop = None
     plain = processor.pad_size is None and size.longest_edge is None and (crop is not None or not processor.do_center_crop)
-    if sides := _sides(size):
+    if sides := _get_sides(size):
         if crop in {None, sides}:
             return Settings(size=sides, fit="stretch"), plain
         return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False  # it stretches, and then crops
@@ -227,16 +227,16 @@ def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
     return size
 
 
-def _sides(size: _Size) -> tuple[int, int] | None:
+def _get_sides(size: _Size) -> tuple[int, int] | None:
     if size.height and size.width:
         return (size.height, size.width)
     return None
 
 
-def _values(processor: _Processor) -> Settings:
+def _infer_normalisation(processor: _Processor) -> Settings:
     """The settings that turn pixels into the network's numbers."""
 
-    def per_channel(value: float | tuple[float, ...] | None) -> tuple[float, ...] | None:
+    def expand_channels(value: float | tuple[float, ...] | None) -> tuple[float, ...] | None:
         values = (value,) * 3 if isinstance(value, float | int) else value
         if values and processor.do_flip_channel_order:
             return values[::-1]
@@ -245,8 +245,8 @@ def _values(processor: _Processor) -> Settings:
     return Settings(
         colours="bgr" if processor.do_flip_channel_order else "rgb",
         scale=processor.rescale_factor if processor.do_rescale else 1.0,
-        mean=per_channel(processor.image_mean if processor.do_normalize else 0.0),
-        std=per_channel(processor.image_std if processor.do_normalize else 1.0),
+        mean=expand_channels(processor.image_mean if processor.do_normalize else 0.0),
+        std=expand_channels(processor.image_std if processor.do_normalize else 1.0),
     )
 
 
@@ -274,8 +274,8 @@ _ANSWERS = {
 """The end of a class's name, after "For" -> the kind of its answer."""
 
 
-def _meaning(config: _Transformers) -> Settings:
-    classes = _names(config.id2label)
+def _infer_meaning(config: _Transformers) -> Settings:
+    classes = _order_names(config.id2label)
     if not config.architectures:
         return Settings(classes=classes)
     task = config.architectures[0].rpartition("For")[2]
@@ -336,7 +336,7 @@ class _Timm(Struct, frozen=True):
     label_names: list[str] | dict[int, str] = []
 
 
-def _timm(config: _Timm) -> list[Source]:
+def _read_timm(config: _Timm) -> list[Source]:
     """The settings in a configuration of timm.  Source: `timm.data.transforms_factory.transforms_imagenet_eval`."""
     given = config.pretrained_cfg
     size = given.input_size[1:]
@@ -349,11 +349,11 @@ def _timm(config: _Timm) -> list[Source]:
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
     rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, answer="tensors")
     if config.num_classes > 1:
-        rest = replace(rest, answer="class", scores="logits", classes=_names(config.label_names) or _imagenet_names(config))
+        rest = replace(rest, answer="class", scores="logits", classes=_order_names(config.label_names) or _find_imagenet_names(config))
     return [geometry, Source(CONFIG, rest)]
 
 
-def _imagenet_names(config: _Timm) -> tuple[str, ...] | None:
+def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
     """The names that timm has for a network whose tag ends with a part of ImageNet, such as "a1_in1k".  None without timm."""
     if not re.search(r"in\d+k(_\d+)?$", config.pretrained_cfg.tag or ""):
         return None
@@ -381,7 +381,7 @@ def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
     """The class names under the usual keys.  These keys are not standardised, so unreadable content causes only a warning."""
     for key in filter(_NAMES_KEY.fullmatch, metadata):
         try:
-            return [Source("the metadata", Settings(classes=_names(_parse_names(metadata[key].strip()))))]
+            return [Source("the metadata", Settings(classes=_order_names(_parse_names(metadata[key].strip()))))]
         except (*_NO_LITERAL, msgspec.ValidationError) as exc:
             log.warning("cannot read names of classes from %r in the metadata: %s; give them with --classes", key, exc)
     return []
@@ -405,7 +405,7 @@ def select_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     return {key: text for key, text in metadata.items() if key != "date"}
 
 
-def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
+def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     """The settings in the metadata of an Ultralytics file; empty for other files.
 
     Source: `LetterBox`, `classify_transforms` and the defaults for predictions in ultralytics 8.4.
@@ -413,18 +413,18 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     if not select_metadata(metadata):
         return []
 
-    def entry(key: str, kind: type[T], default: str = "") -> T:
+    def read_entry(key: str, kind: type[T], default: str = "") -> T:
         place = f"{key!r} in the metadata of the ONNX file"
         try:
-            return _checked(ast.literal_eval(metadata.get(key, default)), kind, place)
+            return _convert(ast.literal_eval(metadata.get(key, default)), kind, place)
         except InvalidModel:
             raise
         except _NO_LITERAL as exc:
             raise InvalidModel(f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model again") from exc
 
-    size = entry("imgsz", tuple[Side, Side])
-    classes = _names(entry("names", dict[int, str]))
-    channels = entry("channels", Channels, "3")
+    size = read_entry("imgsz", tuple[Side, Side])
+    classes = _order_names(read_entry("names", dict[int, str]))
+    channels = read_entry("channels", Channels, "3")
     settings = Settings(size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels)
     if metadata["task"] == "classify":
         if size[0] == size[1]:
@@ -438,7 +438,7 @@ def _ultralytics(metadata: Mapping[str, str]) -> list[Source]:
         return [Source(METADATA, replace(settings, fit="stretch"))]
     settings = replace(settings, fit="letterbox", padding=114)
     if metadata["task"] == "detect":
-        final = entry("end2end", bool, "False") or entry("args", dict[str, Any], "{}").get("nms")
+        final = read_entry("end2end", bool, "False") or read_entry("args", dict[str, Any], "{}").get("nms")
         settings = replace(settings, answer="boxes", classes=classes, min_confidence=0.25)
         if final:
             settings = replace(settings, boxes="rows", max_overlap=1.0)

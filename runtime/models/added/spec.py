@@ -24,37 +24,37 @@ from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub
-from drlctl.runtime.models.added.imported_files import import_file, with_options
+from drlctl.runtime.models.added.imported_files import apply_options, import_file
 from drlctl.runtime.models.added.inputs import (
     OTHER_LENGTH,
     PICTURE_SETTINGS,
     PICTURE_SIDE,
-    adapted_pictures,
-    assumed_pictures,
+    adapt_preprocessing,
+    assume_preprocessing,
     can_take_pictures,
     can_take_sounds,
-    module_inputs,
-    picture_spec,
-    pixels_input,
-    typical_inputs,
-    with_channels,
+    infer_module_inputs,
+    infer_pixels_input,
+    infer_typical_inputs,
+    make_picture_spec,
+    mark_channel_axis,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
-from drlctl.runtime.models.added.published import config_folder, published_settings, read_pooling, select_metadata
+from drlctl.runtime.models.added.published import find_config_folder, read_pooling, read_published_settings, select_metadata
 from drlctl.runtime.models.datasets import check_exists, check_labelled
-from drlctl.runtime.models.datasets.arrays import Arrays, by_example, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.arrays import Arrays, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
-from drlctl.runtime.models.graph.untouched import in_onnx_runtime
-from drlctl.runtime.models.spec.options import ModelOptions, default_name
+from drlctl.runtime.models.graph.untouched import wrap_onnx_model
+from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, find_pictures
 from drlctl.runtime.transport.codecs.payload import check_fits
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
@@ -103,7 +103,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
     network = _find_network(target, options)
     if network.model is None:
-        _torch()
+        _import_torch()
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
@@ -111,19 +111,19 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_pictures):
         raise InvalidConfig("--epochs needs labelled pictures; give them with --data")
-    spec, sources, example = _with_inputs(_plain_spec(target, network, options), network, data, options)
-    spec, sources = _with_meaning(spec, network, data, options, sources, example)
+    spec, sources, example = _add_inputs(_make_plain_spec(target, network, options), network, data, options)
+    spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
     if spec.pictures is not None:
         channels = spec.input.shape[1]
-        adapted = adapted_pictures(merge(network.published)[0], settings)
-        settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assumed_pictures(settings, channels)])
-        spec = replace(spec, pictures=picture_spec(settings, spec.own_inputs[0], channels))
+        adapted = adapt_preprocessing(merge(network.published)[0], settings)
+        settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assume_preprocessing(settings, channels)])
+        spec = replace(spec, pictures=make_picture_spec(settings, spec.own_inputs[0], channels))
     spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
     _check_all_used(spec, options)
     if options.variants:
         return spec
-    return _with_default_variants(spec, network)
+    return _add_default_variants(spec, network)
 
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
@@ -155,13 +155,13 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 def _find_network(target: str, options: ModelOptions) -> _Network:
     name = Path(target).stem
     path = Path(target)
-    folder = config_folder(path)
+    folder = find_config_folder(path)
     if target.startswith(hub.SCHEME):
         name, folder, file = hub.fetch(target)
         if file is None:
             pooling = _find_pooling(folder, options)
             arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
-            return _Network(name, published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling)
+            return _Network(name, read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling)
         path = file
     if path.is_file():
         if options.weights:
@@ -174,11 +174,11 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if ends_with_tokens and (pooling := _find_pooling(folder, options)):
             append_pooling(model.graph, pooling)
         metadata = {entry.key: entry.value for entry in model.metadata_props}
-        published = published_settings(folder, metadata)
-        labels = Source(GRAPH, Settings(classes=onnx_file.class_labels(model) or None))
+        published = read_published_settings(folder, metadata)
+        labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
         return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata))
     if target in ZOO:
-        name = default_name(target, options.data or options.unlabelled or "added")
+        name = make_default_name(target, options.data or options.unlabelled or "added")
         return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
     module, _, name = target.rpartition(":")
     if not module:
@@ -202,7 +202,7 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
         if network.model is None:
             names = []
         else:
-            names = [value.name for value in onnx_file.inputs_of(network.model)]
+            names = [value.name for value in onnx_file.list_inputs(network.model)]
         return _Data(source, read_arrays(Path(source), names), [], has_pictures=False)
     if source and source not in BUILT_IN:
         check_exists(Path(source))
@@ -210,24 +210,24 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
     return _Data(source, None, sounds, has_pictures=bool(source) and not sounds)
 
 
-def _plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelSpec:
+def _make_plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelSpec:
     """The specification without its inputs and the meaning of its outputs."""
     base = ModelSpec(
         name="network",
         factory=network.factory,
         arguments=network.arguments or {},
         graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
-        input=spec_of(np.empty(0)),
+        input=make_tensor_spec(np.empty(0)),
         variants=("fp32",),
         pooling=network.pooling,
         metadata=network.metadata or {},
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
-    return with_options(base, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
+    return apply_options(base, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
 
 
-def _torch() -> ModuleType:
+def _import_torch() -> ModuleType:
     """The module `torch_network`.  Raises MissingExtra."""
     with needs_extra("train", "a PyTorch network, unlike an ONNX file,"):
         from drlctl.runtime.models.added import torch_network
@@ -238,7 +238,7 @@ def _torch() -> ModuleType:
 # Inputs
 
 
-def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
+def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
     """The specification with its inputs, which are arrays, pictures, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
     wants_pictures = data.has_pictures or _says(options.settings, (*PICTURE_SETTINGS, "boxes"))
@@ -246,26 +246,26 @@ def _with_inputs(spec: ModelSpec, network: _Network, data: _Data, options: Model
         raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
     may_take_pictures = wants_pictures or (not data.source and _says(known, PICTURE_SETTINGS))
     picture = (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None
-    spec = replace(spec, own_inputs=tuple(_own_inputs(spec, network, data, options, picture)))
+    spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, picture)))
     if data.arrays is not None:
-        return _for_arrays(spec, data.arrays, Path(data.source), options)
+        return _adapt_to_arrays(spec, data.arrays, Path(data.source), options)
     if wants_pictures or (may_take_pictures and can_take_pictures(spec.own_inputs)):
-        return _for_pictures(spec, known, options)
-    return _for_sounds_or_tensors(spec, known, data.sounds, options)
+        return _adapt_to_pictures(spec, known, options)
+    return _adapt_to_sounds_or_tensors(spec, known, data.sounds, options)
 
 
-def _for_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: ModelOptions) -> _Inputs:
-    example = [np.asarray(column[0]) for column in by_example(arrays, spec.own_inputs, file)]
+def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: ModelOptions) -> _Inputs:
+    example = [np.asarray(column[0]) for column in split_by_example(arrays, spec.own_inputs, file)]
     if options.example:
         spec = replace(spec, example=import_file(file.read_bytes(), file.suffix))
     if len(example) > 1 or spec.own_inputs[0].name != "input":
         spec = replace(spec, input_name=spec.own_inputs[0].name)
-    return _typical(spec, [spec_of(tensor) for tensor in example], [])._replace(example=example)
+    return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(example=example)
 
 
-def _for_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
-    types = tuple(with_channels(own, options.shape) for own in spec.own_inputs)
-    pixels, is_fixed = pixels_input(types, options, known.size)
+def _adapt_to_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
+    types = tuple(mark_channel_axis(own, options.shape) for own in spec.own_inputs)
+    pixels, is_fixed = infer_pixels_input(types, options, known.size)
     if options.shape:
         origin = OPTION
     else:
@@ -274,26 +274,26 @@ def _for_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _I
         sources = []
     else:
         sources = [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
-    return _typical(replace(spec, own_inputs=types, pictures=PictureSpec(), scale_pixels=True), [pixels], sources)
+    return _add_typical(replace(spec, own_inputs=types, pictures=PictureSpec(), scale_pixels=True), [pixels], sources)
 
 
-def _for_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions) -> _Inputs:
+def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions) -> _Inputs:
     rate_hz = known.sampling_rate_hz or (read_rate_hz(sounds[0]) if sounds else 0)
-    inputs = typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
+    inputs = infer_typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
     if rate_hz and can_take_sounds(inputs):
         if options.shape:
             origin = OPTION
         else:
             origin = ASSUMED if None in (spec.own_inputs[0].shape or ())[1:] else GRAPH
         spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
-        return _typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
+        return _add_typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
     if sounds:
         got = ", ".join(f"{each.dtype}{list(each.shape)}" for each in inputs)
         raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
-    return _typical(spec, inputs, [])
+    return _add_typical(spec, inputs, [])
 
 
-def _typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
+def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
     """The specification with the input shapes of a typical request, and a random request of these shapes."""
     spec = replace(
         spec,
@@ -304,23 +304,23 @@ def _typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -
     return _Inputs(spec, sources, draw_examples(inputs, 1, np.random.default_rng(0)).inputs(0))
 
 
-def _own_inputs(
+def _find_own_inputs(
     spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, picture: tuple[int, int] | None
 ) -> list[TensorType]:
     if network.model is not None:
-        return [onnx_file.tensor_type(value) for value in onnx_file.inputs_of(network.model)]
+        return [onnx_file.read_tensor_type(value) for value in onnx_file.list_inputs(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
     if arrays:
-        arguments = _torch().argument_names(spec)
+        arguments = _import_torch().argument_names(spec)
         unknown = [name for name in arrays if name not in arguments]
         if len(arrays) == 1 and (unknown or arguments[0] in arrays):  # it is passed by position
-            return module_inputs({"input": next(iter(arrays.values()))}, options, picture)
+            return infer_module_inputs({"input": next(iter(arrays.values()))}, options, picture)
         if unknown:
             raise InvalidDataset(
                 f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
             )
         arrays = {name: arrays[name] for name in arguments if name in arrays}
-    return module_inputs(arrays, options, picture)
+    return infer_module_inputs(arrays, options, picture)
 
 
 def _says(settings: Settings, names: Sequence[str]) -> bool:
@@ -331,7 +331,7 @@ def _says(settings: Settings, names: Sequence[str]) -> bool:
 # Outputs
 
 
-def _with_meaning(
+def _add_meaning(
     spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, of_inputs: list[Source], example: list[np.ndarray]
 ) -> tuple[ModelSpec, list[Source]]:
     """The specification with its outputs and how they are read, and all settings by precedence."""
@@ -361,7 +361,7 @@ def _with_meaning(
         others = [Source(origin, replace(settings, **dict.fromkeys(_MEANING))) for origin, settings in network.published]
         sources, reading = find_meaning(given, [in_file, *others], seen)
         warnings = (f"what {described[0]} says about the outputs is not used, because {exc}",)
-    sources = [*of_inputs, *_classes_of_folders(spec, data, sources, seen, reading), *sources]
+    sources = [*of_inputs, *_infer_folder_classes(spec, data, sources, seen, reading), *sources]
     if spec.has_exits and merge(sources)[0].answer != CLASS:
         raise InvalidModel("exits must return classes; give --answer class, or leave out --exits")
     return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
@@ -371,12 +371,12 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     """The types of the network's outputs, and its trial run.  For a network with exits, the trial run has only the last exit."""
     inputs = OwnInputs(spec).convert(example)
     if network.model is None:
-        outputs, last = _torch().try_module(spec, inputs)
-        types = tuple(TensorType(name=name, dtype=spec_of(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
+        outputs, last = _import_torch().try_module(spec, inputs)
+        types = tuple(TensorType(name=name, dtype=make_tensor_spec(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
     else:
-        types = tuple(map(onnx_file.tensor_type, onnx_file.without_maps(network.model).graph.output))
-        outputs = in_onnx_runtime(network.model)(inputs)
-        last = onnx_file.last_operators(network.model)
+        types = tuple(map(onnx_file.read_tensor_type, onnx_file.replace_maps(network.model).graph.output))
+        outputs = wrap_onnx_model(network.model)(inputs)
+        last = onnx_file.find_last_operators(network.model)
     for tensors in (example, list(outputs.values())):
         check_fits(tensors)
     if spec.has_exits:
@@ -389,7 +389,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     return types, TrialRun(outputs, last, size, spec.has_labels)
 
 
-def _classes_of_folders(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
+def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
     """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names.
 
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
@@ -421,11 +421,11 @@ def _are_names(classes: Sequence[str] | None) -> bool:
     return not all(map(str.isdecimal, classes or ()))
 
 
-def _with_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
+def _add_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
     """The specification with an int8 variant if that is likely to save time, or else with a note that says why it has none."""
     if network.model is None:
-        num_convolutions = _torch().count_convolutions(spec)
-    elif precision := onnx_file.precision(network.model):
+        num_convolutions = _import_torch().count_convolutions(spec)
+    elif precision := onnx_file.detect_precision(network.model):
         return replace(spec, notes=(f"no int8 variant, because the file is {precision} already; the variant fp32 is the file as it is",))
     else:
         num_convolutions = sum(node.op_type == "Conv" for node in network.model.graph.node)

@@ -9,16 +9,16 @@ import numpy as np
 import torch
 from torch import nn
 
-from drlctl.runtime.models.graph.onnx_file import last_operators
+from drlctl.runtime.models.graph.onnx_file import find_last_operators
 from drlctl.runtime.models.graph.pooling import pool_answers
-from drlctl.runtime.models.learn.export import export_graph, in_pytorch
-from drlctl.runtime.models.learn.trained_network import own_network
+from drlctl.runtime.models.learn.export import export_graph, wrap_torch_module
+from drlctl.runtime.models.learn.trained_network import make_own_network
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
-def argument_names(spec: ModelSpec) -> list[str]:
+def list_argument_names(spec: ModelSpec) -> list[str]:
     """The parameters of `forward`, for a specification without named inputs.  Raises InvalidModel, like the other functions."""
-    return list(inspect.signature(own_network(spec).forward).parameters)
+    return list(inspect.signature(make_own_network(spec).forward).parameters)
 
 
 def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str, np.ndarray], dict[str, str]]:
@@ -26,14 +26,14 @@ def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str,
 
     Only the exported graph shows whether such a number is a probability.  Several scores show that by their sum.
     """
-    network = own_network(spec)
-    outputs = pool_answers(in_pytorch(network), spec.pooling, list(spec.inputs))(inputs)
+    network = make_own_network(spec)
+    outputs = pool_answers(wrap_torch_module(network), spec.pooling, list(spec.inputs))(inputs)
     if all(tensor.size != 1 for tensor in outputs.values()):
         return outputs, {}
     model = export_graph(network, list(map(torch.tensor, inputs)), keeps_names=False)
-    return outputs, dict(zip(outputs, last_operators(model).values(), strict=False))
+    return outputs, dict(zip(outputs, find_last_operators(model).values(), strict=False))
 
 
 def count_convolutions(spec: ModelSpec) -> int:
     """The number of convolutional layers."""
-    return sum(isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in own_network(spec).modules())
+    return sum(isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in make_own_network(spec).modules())

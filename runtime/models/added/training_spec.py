@@ -7,14 +7,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidConfig, unknown_name
+from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.added.imported_files import with_options
+from drlctl.runtime.models.added.imported_files import apply_options
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_pictures
-from drlctl.runtime.models.networks.factories import taken_arguments
-from drlctl.runtime.models.spec.options import ModelOptions, default_name
+from drlctl.runtime.models.networks.factories import filter_arguments
+from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, TRANSFER, ZOO, FitSpec, ModelSpec
 from drlctl.runtime.pictures import IMAGENET, PictureSpec
@@ -35,15 +35,15 @@ def make_spec(target: str, options: ModelOptions) -> ModelSpec:
     Raises InvalidDataset for the data, InvalidModel for the factory, and InvalidConfig for the options.
     """
     if target not in ZOO and ":" not in target:
-        raise InvalidConfig(f"{unknown_name('architecture', target, sorted(ZOO))}; or give package.module:factory")
+        raise InvalidConfig(f"{describe_unknown_name('architecture', target, sorted(ZOO))}; or give package.module:factory")
     base = ZOO.get(target) or ModelSpec(name="network", factory=target, input=PICTURE, variants=("fp32",), fit=PICTURES)
-    spec = with_options(base, options, default_name(target, options.data, options.num_exits))
+    spec = apply_options(base, options, make_default_name(target, options.data, options.num_exits))
     if options.num_exits not in (0, base.num_exits):
         rising = tuple((exit + 1) / (options.num_exits + 1) for exit in range(options.num_exits + 1))
         spec = replace(spec, num_exits=options.num_exits, exit_weights=rising)
     is_folder = options.data not in BUILT_IN and Path(options.data).is_dir()
     if is_folder and (options.weights or options.shape):
-        return _for_photographs(spec, options)
+        return _adapt_to_photographs(spec, options)
     if options.weights or options.shape or options.settings != Settings() or options.freeze is not None:
         raise InvalidConfig(
             "--weights and --input need a folder of pictures with one subfolder per class; --freeze needs --weights; --resize, --mean and"
@@ -53,14 +53,14 @@ def make_spec(target: str, options: ModelOptions) -> ModelSpec:
     train = dataset.splits["train"].images
     return replace(
         spec,
-        arguments=_arguments(spec, train.shape[1:], len(dataset.classes)),
+        arguments=_make_arguments(spec, train.shape[1:], len(dataset.classes)),
         input=TensorSpec(shape=train.shape[1:], dtype="uint8"),
-        fit=_fit(base.fit, options, len(train)),
+        fit=_make_fit_spec(base.fit, options, len(train)),
         scale_pixels=base.input.dtype != "uint8",
     )
 
 
-def _for_photographs(spec: ModelSpec, options: ModelOptions) -> ModelSpec:
+def _adapt_to_photographs(spec: ModelSpec, options: ModelOptions) -> ModelSpec:
     """The specification for pictures of any size, which are resized, cropped and normalised."""
     classes, parts = list_pictures(Path(options.data))
     shape = options.shape or (spec.input.shape if len(spec.input.shape) == len(PICTURE.shape) else PICTURE.shape)
@@ -71,22 +71,22 @@ def _for_photographs(spec: ModelSpec, options: ModelOptions) -> ModelSpec:
     pictures.check_normalisation(shape[1])
     return replace(
         spec,
-        arguments=spec.arguments if options.weights else _arguments(spec, shape, len(classes)),
+        arguments=spec.arguments if options.weights else _make_arguments(spec, shape, len(classes)),
         new_head=bool(options.weights),
         input=TensorSpec(shape=shape, dtype="uint8"),
         pictures=pictures,
-        fit=_fit(TRANSFER if options.weights else spec.fit, options, sum(map(len, parts.values()))),
+        fit=_make_fit_spec(TRANSFER if options.weights else spec.fit, options, sum(map(len, parts.values()))),
         scale_pixels=True,
     )
 
 
-def _arguments(spec: ModelSpec, shape: tuple[int, ...], num_classes: int) -> dict[str, Any]:
+def _make_arguments(spec: ModelSpec, shape: tuple[int, ...], num_classes: int) -> dict[str, Any]:
     """The factory's arguments for pictures [1, C, H, W]."""
     assert spec.factory is not None
-    return spec.arguments | taken_arguments(spec.factory, {"channels": shape[1], "size": shape[3], "num_classes": num_classes})
+    return spec.arguments | filter_arguments(spec.factory, {"channels": shape[1], "size": shape[3], "num_classes": num_classes})
 
 
-def _fit(base: FitSpec, options: ModelOptions, num_pictures: int) -> FitSpec:
+def _make_fit_spec(base: FitSpec, options: ModelOptions, num_pictures: int) -> FitSpec:
     return replace(
         base,
         epochs=options.epochs or base.epochs,

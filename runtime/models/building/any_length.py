@@ -11,8 +11,8 @@ import numpy as np
 import onnx
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, difference_of
-from drlctl.runtime.models.graph.untouched import Untouched, in_onnx_runtime
+from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
+from drlctl.runtime.models.graph.untouched import Untouched, wrap_onnx_model
 
 
 def check_lengths(model: onnx.ModelProto, module: Untouched, example: Tensors) -> None:
@@ -20,13 +20,13 @@ def check_lengths(model: onnx.ModelProto, module: Untouched, example: Tensors) -
 
     These are the shortest, some near T, and the first behind each limit below 10,000 that the exporter has noted, as in `VR[2, 512]`.
     """
-    graph = in_onnx_runtime(model)
+    graph = wrap_onnx_model(model)
     shape = example[0].shape
     typical = shape[1]
     limits = re.findall(r"VR\[\d+, (\d{1,4})\]", str(model.graph.metadata_props))
     for length in sorted({1, 2, typical, typical + 1, 2 * typical, *(int(limit) + 1 for limit in limits)}):
         inputs = [np.resize(tensor, (1, length)) if tensor.shape == shape else tensor for tensor in example]
-        if difference_of(_try_inputs(graph, inputs), _try_inputs(module, inputs)).relative > TOLERANCE:
+        if measure_deviation(_try_inputs(graph, inputs), _try_inputs(module, inputs)).relative > TOLERANCE:
             raise InvalidModel(f"its export answers differently for {length} tokens")
 
 

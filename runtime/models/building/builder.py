@@ -20,12 +20,12 @@ from drlctl.runtime.artifacts.manifest import Manifest, PictureInput
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, difference_of
+from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.quality import kind_of, stack_summaries
-from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, with_variants
+from drlctl.runtime.inference.quality import make_answer_kind, stack_summaries
+from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
-from drlctl.runtime.models.building.doubts import doubts
+from drlctl.runtime.models.building.doubts import list_doubts
 from drlctl.runtime.models.building.evidence import write_evidence
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
 from drlctl.runtime.models.building.measure import measure, write_manifest
@@ -38,7 +38,7 @@ from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.untouched import Untouched
-from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
 from drlctl.runtime.pictures import PictureSpec, is_picture
 from drlctl.runtime.progress import Progress
@@ -89,7 +89,7 @@ def write_model(
     """
     manifest = _describe(spec, original, classes, splits)
     progress("cutting, and comparing with the untouched model", 0.0)
-    variants = _checked_variants(spec, original, manifest, splits[SPLITS[0]], directory)
+    variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
     tested = None
     if graph is not None:
@@ -101,12 +101,12 @@ def write_model(
             if (found := _add_paying_exits(spec, graph, variants)) is not None:
                 extended, splits = found
                 tested = splits["test"]
-                splits["test"] = tested.rows(np.arange(min(len(tested.labels), SIZES["test"])))
+                splits["test"] = tested.select_rows(np.arange(min(len(tested.labels), SIZES["test"])))
         _add_lossy(spec, original, variants, graph, extended, splits["train"], progress)
-    manifest = _with_kept_variants(spec, original, manifest, variants, graph)
+    manifest = _record_kept_variants(spec, original, manifest, variants, graph)
     if spec.dataset is not None and spec.own_inputs:
         progress("answering with the untouched model", 0.5)
-        manifest, splits = _with_answers(spec, original, manifest, splits)
+        manifest, splits = _add_answers(spec, original, manifest, splits)
     write_manifest(manifest, directory)
     progress("measuring", 0.6)
     measure(directory, {name: splits[name] for name in SPLITS})
@@ -119,7 +119,7 @@ def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts
     """Fit the exits that the user asked for, unless they were trained with the network.  Raises InvalidConfig and InvalidModel."""
     if not spec.num_exits or len(graph.exit_ends) > 1:
         return graph
-    fitter = ExitFitter(graph, spec.reading, converter(spec))
+    fitter = ExitFitter(graph, spec.reading, make_converter(spec))
     fitter.fit(train, cuts or [list(fitter.places)[index] for index in spread(list(fitter.places.values()), spec.num_exits)])
     return fitter.extend()
 
@@ -130,13 +130,13 @@ def _add_paying_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVari
     try:
         if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
             raise InvalidModel(f"they need at least {MIN_FOR_EXITS} examples")
-        fitter = ExitFitter(graph, spec.reading, converter(spec))
+        fitter = ExitFitter(graph, spec.reading, make_converter(spec))
         fitter.fit(splits["train"], list(fitter.places))
         gain = fitter.keep_paying(splits["validation"])
         extended = fitter.extend()
         variants.replace_exact(extended, graph)
     except Exception as exc:  # noqa: BLE001  # the exceptions of onnx and ONNX Runtime have no common base
-        variants.notes.append(f"no early exits, because {_reason(exc)}")
+        variants.notes.append(f"no early exits, because {_format_reason(exc)}")
         return None
     variants.notes.append(f"early exits were fitted to its own answers: {gain}")
     return extended, splits
@@ -151,7 +151,7 @@ def _test_lossy_choices(
     were already read for fitting exits.
     """
     if tested is None:
-        seen = calibration_inputs(splits["train"])
+        seen = take_calibration_inputs(splits["train"])
     else:
         seen = splits["train"].list_inputs()
     if len(manifest.exit_ends) > 1:
@@ -161,7 +161,7 @@ def _test_lossy_choices(
     write_evidence(directory, tested or splits["test"], seen, progress)
 
 
-def converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
+def make_converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
     """The function from the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
     if spec.is_untouched:
         return OwnInputs(spec).convert
@@ -211,15 +211,15 @@ def _check_classes(spec: ModelSpec, classes: Sequence[str], num_outputs: int, sp
         raise InvalidDataset(f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0 to {num_outputs - 1}")
 
 
-def _checked_variants(spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path) -> CheckedVariants:
+def _prepare_variants(spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path) -> CheckedVariants:
     """An empty set of variants, with the cases that will check them.  Raises InvalidModel for a network with a hidden state."""
     model = original.forms[DENSE].model
-    cases = _cases(spec, original, examples)
+    cases = _make_cases(spec, original, examples)
     if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
         raise InvalidModel(
             f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
         )
-    tolerance = HALF_TOLERANCE if onnx_file.precision(model) == "float16" else TOLERANCE
+    tolerance = HALF_TOLERANCE if onnx_file.detect_precision(model) == "float16" else TOLERANCE
     return CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
 
 
@@ -233,7 +233,7 @@ def _add_exact(spec: ModelSpec, original: Original, variants: CheckedVariants, e
     except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
         if not spec.is_untouched or spec.has_exits:
             raise
-        variants.add_whole(model, original.answer(example), _reason(exc))
+        variants.add_whole(model, original.answer(example), _format_reason(exc))
         return None
 
 
@@ -254,7 +254,7 @@ def _add_lossy(
             staged = extended
             if parts.form != DENSE:
                 staged = add_ordered_exits(spec, stage_like(original.forms[parts.form].model, graph), train, extended.exit_ends[:-1])
-            converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in calibration_inputs(train)])
+            converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)])
             if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
                 raise InvalidModel("no layer gains time from integers")
             variants.add_lossy(name, converted)
@@ -262,14 +262,14 @@ def _add_lossy(
             if not spec.is_untouched:
                 raise
             variants.remove(name)
-            variants.notes.append(f"no {name} variant, because {_reason(exc)}")
+            variants.notes.append(f"no {name} variant, because {_format_reason(exc)}")
 
 
 def _has_same_operations(first: StagedGraph, second: StagedGraph) -> bool:
     return first.model.graph.node == second.model.graph.node and first.model.graph.initializer == second.model.graph.initializer
 
 
-def _with_kept_variants(
+def _record_kept_variants(
     spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
 ) -> Manifest:
     """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
@@ -280,10 +280,8 @@ def _with_kept_variants(
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
     if graph is not None:
-        if spec.graph is None:
-            forms = forms
-        else:
-            forms = {DENSE: Exported(graph.model, *onnx_file.graph_size(graph.model))}
+        if spec.graph is not None:
+            forms = {DENSE: Exported(graph.model, *onnx_file.measure_graph(graph.model))}
         names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
         notes += spec.notes
     if EXACT not in kept:
@@ -295,29 +293,29 @@ def _with_kept_variants(
         form = forms[parse_variant(name).form]
         info = replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
         written[name] = variants.written[name]._replace(info=info)
-    return replace(with_variants(manifest, written), output_names=names, notes=notes)
+    return replace(attach_variants(manifest, written), output_names=names, notes=notes)
 
 
-def _reason(exc: Exception) -> str:
+def _format_reason(exc: Exception) -> str:
     """What went wrong, without the advice after it."""
     if isinstance(exc, DrlctlError):
         return str(exc).partition("; ")[0]
     return f"its graph cannot be rewritten ({str(exc).strip()[:200]})"
 
 
-def _cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
+def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
     """Requests with the untouched model's answers; none if it answers the same request differently."""
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
     answers = [original.answer(inputs) for inputs in requests]
-    if difference_of(original.answer(requests[0]), answers[0]).relative > TOLERANCE:
+    if measure_deviation(original.answer(requests[0]), answers[0]).relative > TOLERANCE:
         return []
     cases = [Case(inputs, outputs) for inputs, outputs in zip(requests, answers, strict=True)]
     if spec.is_untouched:
-        return [*cases, *_with_other_shapes(spec, original, requests[0])]
+        return [*cases, *_make_doubled_cases(spec, original, requests[0])]
     return cases
 
 
-def _with_other_shapes(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
+def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
     """A case whose variable axes have twice the length, if there are some and the untouched model takes it."""
     inputs = request if spec.pictures is None else original.convert(request)
     doubled = []
@@ -332,11 +330,11 @@ def _with_other_shapes(spec: ModelSpec, original: Original, request: Tensors) ->
         return []  # many files declare lengths as variable that are not
 
 
-def _with_answers(
+def _add_answers(
     spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
 ) -> tuple[Manifest, dict[str, Examples]]:
     """The manifest with warnings about the untouched model's answers, and the examples.  Unlabelled ones get these answers as labels."""
-    kind = kind_of(manifest)
+    kind = make_answer_kind(manifest)
     splits = dict(splits)
 
     def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
@@ -350,7 +348,7 @@ def _with_answers(
             splits[part] = replace(splits[part], labels=stack_summaries(summaries))
     if manifest.answer != CLASS:
         return manifest, splits
-    found = doubts(manifest, np.stack(scores), splits[SPLITS[-1]].labels if spec.has_labels else None)
+    found = list_doubts(manifest, np.stack(scores), splits[SPLITS[-1]].labels if spec.has_labels else None)
     return replace(manifest, warnings=(*manifest.warnings, *found)), splits
 
 
@@ -358,7 +356,7 @@ def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence
     """The network's graph with the specification's cuts.  Raises InvalidModel like `stage`, and the errors of ONNX Runtime."""
     declared: list[onnx.ValueInfoProto] = []
     if spec.is_untouched:
-        model, declared = prepared(spec, model, inputs)
+        model, declared = prepare_graph(spec, model, inputs)
     num_exits = len(model.graph.output) if spec.has_exits or not spec.is_untouched else 1
     graph = stage(model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs, declared=declared)
     if (spec.has_exits or spec.is_trained_here) and any(len(outputs) > 1 for outputs in graph.exit_outputs):
@@ -366,12 +364,14 @@ def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence
     return graph
 
 
-def prepared(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> tuple[onnx.ModelProto, list[onnx.ValueInfoProto]]:
+def prepare_graph(
+    spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]
+) -> tuple[onnx.ModelProto, list[onnx.ValueInfoProto]]:
     """A user's graph with the shapes of these inputs, and its inputs as it declares them.  Errors as for `stage_as_specified`."""
     if any(own.dtype == "text" for own in (*spec.own_inputs, *spec.own_outputs)):
         raise InvalidModel("it takes or returns texts")
     simple = onnx_file.simplified(model) if spec.graph else model
-    shaped = onnx_file.with_shapes(simple, inputs)
+    shaped = onnx_file.record_shapes(simple, inputs)
     del shaped.graph.metadata_props[:]
     if not spec.has_exits:
         mark_as_one_answer(shaped.graph)

@@ -14,14 +14,14 @@ import onnx
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.inference.deviation import Deviation, largest
+from drlctl.runtime.inference.deviation import Deviation, combine_deviations
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.building.comparison import UNCUT, Case, compare
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 EXACT = "fp32"
 """The variant that must answer like the untouched model."""
@@ -59,7 +59,7 @@ class CheckedVariants:
             failed = [cut for cut, difference in differences.items() if difference.relative > self.tolerance]
             if not failed:
                 break
-            graph = graph.without(failed)
+            graph = graph.drop_cuts(failed)
         if graph.num_stages < num_stages:
             self.notes.append(f"{num_stages - graph.num_stages} of {num_stages} cuts are left out, because they change the answer")
         if reason := self.written[EXACT].unbatched:
@@ -70,21 +70,21 @@ class CheckedVariants:
         """Write the exact variant again with further exits.  On an error, restore the graph `before` and raise the error."""
         try:
             differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
-            self._require_faithful(largest(list(differences.values())))
+            self._require_faithful(combine_deviations(list(differences.values())))
         except Exception:
             self._check(EXACT, write_segments(before, self.inputs, self.directory, EXACT))
             raise
 
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
         """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
-        written = write_whole(model, self.inputs, tuple(map(spec_of, outputs)), self.directory, EXACT)
+        written = write_whole(model, self.inputs, tuple(map(make_tensor_spec, outputs)), self.directory, EXACT)
         self._require_faithful(self._check(EXACT, written)[UNCUT])
         self.notes.append(f"no cuts, batches or further variants, because {reason}; the model is offloaded as a whole")
 
     def add_lossy(self, name: str, graph: StagedGraph) -> None:
         """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut."""
         differences = self._check(name, write_segments(graph, self.inputs, self.directory, name))
-        if error := largest(list(differences.values())).error:
+        if error := combine_deviations(list(differences.values())).error:
             raise InvalidModel(f"it fails on an example: {error}")
         limit = LOSSY_FACTOR * differences[UNCUT].relative + LOSSY_TOLERANCE
         if failed := [cut for cut, difference in differences.items() if difference.relative > limit]:
@@ -97,9 +97,9 @@ class CheckedVariants:
 
     def _check(self, name: str, written: WrittenVariant) -> dict[int, Deviation]:
         """Compare a variant as nodes load it, and note its largest difference."""
-        write_manifest(with_variants(self.manifest, {name: written}), self.directory)
+        write_manifest(attach_variants(self.manifest, {name: written}), self.directory)
         differences = compare(Engine(self.directory), name, self.cases)
-        absolute = largest(list(differences.values())).absolute
+        absolute = combine_deviations(list(differences.values())).absolute
         is_known = math.isfinite(absolute) and bool(self.cases)
         self.written[name] = written._replace(info=msgspec.structs.replace(written.info, largest_difference=absolute if is_known else None))
         return differences
@@ -115,7 +115,7 @@ class CheckedVariants:
             raise InvalidModel(f"the outputs of the converted graph differ from those of the untouched model {size}")
 
 
-def with_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> Manifest:
+def attach_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> Manifest:
     """A manifest with these variants, and with their stages and exits."""
     exit_ends = next(iter(variants.values())).exit_ends
     infos = {name: written.info for name, written in variants.items()}

@@ -20,14 +20,14 @@ from onnx import helper, numpy_helper
 from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.examples import MAX_SAMPLE, SPLITS, Examples, load_sample
-from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo, load_manifest, read_stored, segment_key
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo, load_manifest, name_segment, read_stored
 from drlctl.runtime.artifacts.reading import BINARY_TO_PAIR, CLASS, PROBABILITIES
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.building.evidence import write_evidence
 from drlctl.runtime.models.building.measure import measure, write_manifest
-from drlctl.runtime.models.building.variant_files import passing, write_graph
+from drlctl.runtime.models.building.variant_files import make_passthrough, write_graph
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
@@ -46,7 +46,7 @@ def write_task(name: str, folders: Sequence[Path], spec: ModelSpec | None, max_a
     models = [load_manifest(folder) for folder in folders]
     _check(models)
     last = models[-1]
-    examples = _examples(folders[-1], spec)
+    examples = _load_examples(folders[-1], spec)
     counts = " and ".join(f"{len(part.labels)} {split}" for split, part in examples.items())
     names = dict.fromkeys(variant for model in models for variant in model.variants)
     manifest = Manifest(
@@ -72,7 +72,7 @@ def write_task(name: str, folders: Sequence[Path], spec: ModelSpec | None, max_a
     write_evidence(directory, examples["test"], examples["validation"].list_inputs())
 
 
-def _examples(folder: Path, spec: ModelSpec | None) -> dict[str, Examples]:
+def _load_examples(folder: Path, spec: ModelSpec | None) -> dict[str, Examples]:
     """The examples on which the models are compared.
 
     An added model keeps too few examples to tell two models apart, so its labelled folder is read again.
@@ -92,15 +92,15 @@ def _check(models: Sequence[Manifest]) -> None:
             raise InvalidModel(f"a task needs classifiers, but {model.model} is {'a task' if model.models else 'none'}")
         if model.classes != last.classes:
             raise InvalidModel(f"{model.model} has other classes than {last.model}, or another order; add both with the same --data")
-        if _kind_of_input(model) != _kind_of_input(last):
+        if _describe_input(model) != _describe_input(last):
             raise InvalidModel(
-                f"{model.model} takes {_kind_of_input(model)}, but {last.model} {_kind_of_input(last)}; a task needs one input"
+                f"{model.model} takes {_describe_input(model)}, but {last.model} {_describe_input(last)}; a task needs one input"
             )
     if not last.variants[last.full_variant].accuracy:
         raise InvalidModel(f"{last.model} has no examples to compare the models on; add it again with --data or --unlabelled")
 
 
-def _kind_of_input(model: Manifest) -> str:
+def _describe_input(model: Manifest) -> str:
     if model.pictures is not None:
         return f"pictures with {model.input.shape[1]} channels"
     if model.sampling_rate_hz:
@@ -114,18 +114,18 @@ def _write_variant(folders: Sequence[Path], models: Sequence[Manifest], variant:
     inputs = models[-1].inputs
     logits = (TensorSpec(shape=(1, len(models[-1].classes)), dtype="float32"),)
     last = len(models)
-    unchanged = write_graph(passing(inputs), directory, f"{variant}/input.onnx", any_batch=False)
-    segments = {segment_key(start, stop): unchanged for stop in range(last) for start in range(stop)}
+    unchanged = write_graph(make_passthrough(inputs), directory, f"{variant}/input.onnx", any_batch=False)
+    segments = {name_segment(start, stop): unchanged for stop in range(last) for start in range(stop)}
     infos = [model.variants.get(variant) or model.variants[model.full_variant] for model in models]
     for exit, (folder, model, info) in enumerate(zip(folders, models, infos, strict=True)):
-        whole = info.segments[segment_key(*model.largest_segment("edge"))]
+        whole = info.segments[name_segment(*model.find_largest_segment("edge"))]
         graph = onnx.load_from_string(read_stored(folder, whole))
         _embed_weights(graph, load_tensors(read_stored(folder, info.weights)) if whole.weights and info.weights else {})
         _adapt(graph, model, inputs[0])
         file = write_graph(graph, directory, f"{variant}/model{exit}.onnx", any_batch=whole.any_batch)
-        segments |= {segment_key(start, exit + 1, exit): file for start in range(exit + 2)}
-    segments |= {segment_key(start, last): file for start in range(last)}
-    segments[segment_key(last, last, last - 1)] = write_graph(passing(logits), directory, f"{variant}/head.onnx", any_batch=False)
+        segments |= {name_segment(start, exit + 1, exit): file for start in range(exit + 2)}
+    segments |= {name_segment(start, last): file for start in range(last)}
+    segments[name_segment(last, last, last - 1)] = write_graph(make_passthrough(logits), directory, f"{variant}/head.onnx", any_batch=False)
     differences = [info.largest_difference for info in infos if info.largest_difference is not None]
     return VariantInfo(
         cuts=(*[inputs] * last, logits),
@@ -207,7 +207,7 @@ def _take_pictures(graph: onnx.GraphProto, manifest: Manifest, given: TensorSpec
     if manifest.own_inputs and manifest.pictures.colours == "bgr":
         steps.add("Gather", np.arange(given.shape[1], dtype=np.int64)[::-1], axis=1)
     if manifest.own_inputs and dtype != onnx.TensorProto.UINT8:
-        gain, offset = manifest.pictures.affine()
+        gain, offset = manifest.pictures.compute_affine()
         steps.add("Mul", gain)
         steps.add("Add", offset)
     if manifest.own_inputs and is_channels_last(manifest.own_inputs[0]):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from drlctl.runtime.inference.deviation import TOLERANCE, Deviation, Tensors, difference_of, largest
+from drlctl.runtime.inference.deviation import TOLERANCE, Deviation, Tensors, combine_deviations, measure_deviation
 from drlctl.runtime.inference.engine import Engine
 
 HALF_TOLERANCE = 5e-2
@@ -22,7 +22,7 @@ class Case(NamedTuple):
     outputs: Tensors
     """One answer; or one tensor for each exit, if the untouched model has exits."""
 
-    def by_exit(self, num_exits: int) -> dict[int, Tensors]:
+    def group_by_exit(self, num_exits: int) -> dict[int, Tensors]:
         """Exit -> its outputs.  Exits that were added to the graph have none."""
         if 1 < num_exits == len(self.outputs):
             return {exit: [tensor] for exit, tensor in enumerate(self.outputs)}
@@ -33,13 +33,13 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
     """Cut, or UNCUT -> the largest difference of the answers that pass it.  The first case also passes every pair of cuts."""
     found: dict[int, list[Deviation]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
     for number, case in enumerate(cases):
-        for exit, expected in case.by_exit(len(engine.manifest.exit_ends)).items():
-            for cut, difference in _routes(engine, variant, case.inputs, exit, expected, with_pairs=number == 0):
+        for exit, expected in case.group_by_exit(len(engine.manifest.exit_ends)).items():
+            for cut, difference in _compare_routes(engine, variant, case.inputs, exit, expected, with_pairs=number == 0):
                 found[cut].append(difference)
-    return {cut: largest(differences) for cut, differences in found.items()}
+    return {cut: combine_deviations(differences) for cut, differences in found.items()}
 
 
-def _routes(
+def _compare_routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
 ) -> Iterator[tuple[int, Deviation]]:
     """For each way to split the path to an exit: its last cut, and the difference of its answer.
@@ -48,21 +48,21 @@ def _routes(
     """
     end = engine.manifest.exit_ends[exit]
 
-    def through(*cuts: int) -> Deviation:
+    def run_through(*cuts: int) -> Deviation:
         tensors = [tensor.copy() for tensor in inputs]  # some operators change their inputs
         start = 0
         try:
             for cut in cuts:
                 tensors = engine.run(variant, start, cut, None, tensors)
                 start = cut
-            return difference_of(engine.run(variant, start, end, exit, tensors), expected)
+            return measure_deviation(engine.run(variant, start, end, exit, tensors), expected)
         except Exception as exc:  # noqa: BLE001  # ONNX Runtime's exceptions have no common base
             return Deviation(math.inf, math.inf, str(exc))
 
-    uncut = through()
+    uncut = run_through()
     yield UNCUT, uncut
-    alone = {cut: through(cut) for cut in range(1, end + 1)}
+    alone = {cut: run_through(cut) for cut in range(1, end + 1)}
     yield from alone.items()
     for second in range(2, end) if with_pairs else ():
         harmless = [first for first in range(1, second) if alone[first].relative <= uncut.relative + TOLERANCE]
-        yield from ((second, through(first, second)) for first in harmless)
+        yield from ((second, run_through(first, second)) for first in harmless)

@@ -15,7 +15,7 @@ MIN_SCORES = 20
 """Fewest scores for a warning that they may be probabilities.  This many logits are hardly ever all between 0 and 1."""
 
 
-def doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) -> list[str]:
+def list_doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) -> list[str]:
     """Warnings about the untouched model's scores [N, C].  `labels`: the right classes [N], if the data have them."""
     found = []
     assumes_logits = manifest.reading.scores == LOGITS and manifest.origins.get("scores") == ASSUMED
@@ -25,11 +25,11 @@ def doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) ->
             " --answer labels if several can be right"
         )
     if labels is not None and len(set(labels.tolist())) > 1:
-        found += _about_accuracy(manifest, manifest.reading.expand_scores(scores).argmax(axis=1), labels)
+        found += _diagnose_accuracy(manifest, manifest.reading.expand_scores(scores).argmax(axis=1), labels)
     return found
 
 
-def reordered_accuracy(predictions: np.ndarray, labels: np.ndarray) -> float:
+def find_reordered_accuracy(predictions: np.ndarray, labels: np.ndarray) -> float:
     """The accuracy of predictions [N] with the order of the classes that is best for them."""
     rows, columns = (np.unique(values, return_inverse=True)[1] for values in (predictions, labels))
     counts = np.zeros((rows.max() + 1, columns.max() + 1))
@@ -37,10 +37,10 @@ def reordered_accuracy(predictions: np.ndarray, labels: np.ndarray) -> float:
     return float(counts[linear_sum_assignment(counts, maximize=True)].sum() / len(labels))
 
 
-def _about_accuracy(manifest: Manifest, predictions: np.ndarray, labels: np.ndarray) -> list[str]:
+def _diagnose_accuracy(manifest: Manifest, predictions: np.ndarray, labels: np.ndarray) -> list[str]:
     accuracy = float(np.mean(predictions == labels))
     chance = 1 / len(manifest.classes)
-    reordered = reordered_accuracy(predictions, labels)
+    reordered = find_reordered_accuracy(predictions, labels)
     is_near_chance = accuracy < chance + NEAR_CHANCE * (1 - chance)
     if not is_near_chance and accuracy >= reordered / 2:
         return []

@@ -29,17 +29,17 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import TENSORS
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.inference.deviation import Tensors, difference_of
+from drlctl.runtime.inference.deviation import Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import find_classes, kind_of, name_classes
-from drlctl.runtime.inference.thumbnails import block_means
+from drlctl.runtime.inference.quality import find_classes, make_answer_kind, name_classes
+from drlctl.runtime.inference.thumbnails import average_blocks
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.building.measure import write_manifest
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
-from drlctl.runtime.transport.frames import num_bytes
+from drlctl.runtime.transport.frames import count_frame_bytes
 
 CONFIDENCE = 0.95
 MIN_PER_CLASS = 10
@@ -80,7 +80,7 @@ class _Trial(NamedTuple):
     saved_traffic: float = 0.0
 
 
-def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors], progress: Progress = silent) -> None:
+def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors], progress: Progress = ignore_progress) -> None:
     """Test each lossy choice of a measured model, and add the results to its manifest.
 
     `seen`: the inputs on which variants and exits were calibrated.
@@ -172,7 +172,7 @@ def _describe_lack(manifest: Manifest, counts: Counter[int]) -> str:
 
 def _choose_distinct(engine: Engine, examples: Examples, seen: Sequence[Tensors]) -> dict[int, frozenset[int]]:
     """Index of each example that is no copy -> the classes of its exact answer."""
-    kind = kind_of(engine.manifest)
+    kind = make_answer_kind(engine.manifest)
     known = map_in_threads(partial(_inspect, engine), seen)
     sketches = defaultdict(list)
     for example in known:
@@ -203,11 +203,11 @@ def _limit_per_class(distinct: dict[int, frozenset[int]], most: int) -> list[int
 def _inspect(engine: Engine, inputs: Tensors) -> _Example:
     """The sketch, exact answer and classes of an input.  The sketch of a picture hardly depends on its brightness."""
     if engine.manifest.pictures is not None:
-        values = block_means(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + DARK_LEVELS
+        values = average_blocks(inputs[0], SKETCH_SIDE, SKETCH_SIDE).ravel() + DARK_LEVELS
         values /= values.mean()
     else:
         values = np.nan_to_num(np.concatenate(inputs, axis=None, dtype=np.float64), posinf=0.0, neginf=0.0)
-    summary = kind_of(engine.manifest).summarise(_answer_exactly(engine, inputs))
+    summary = make_answer_kind(engine.manifest).summarise(_answer_exactly(engine, inputs))
     return _Example(values[sample_indices(values.size, SKETCH_VALUES)], summary, find_classes(engine.manifest, summary))
 
 
@@ -236,13 +236,13 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
 
 
 def _answer_exactly(engine: Engine, inputs: Tensors) -> Tensors:
-    return engine.run(engine.manifest.full_variant, *engine.manifest.largest_segment("edge"), inputs)
+    return engine.run(engine.manifest.full_variant, *engine.manifest.find_largest_segment("edge"), inputs)
 
 
 def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples, index: int) -> list[_Trial]:
     """The result of each choice on one example.  A choice that fails on the example counts as changing its answer."""
     manifest = engine.manifest
-    kind = kind_of(manifest)
+    kind = make_answer_kind(manifest)
     inputs = examples.inputs(index)
     exact = _answer_exactly(engine, inputs)
     expected = kind.summarise(exact)
@@ -250,7 +250,7 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
     trials = []
     for choice in choices:
         try:
-            cut, tensors, sent_share = _apply_codec(engine, choice, inputs, examples.sent(index)[0].nbytes)
+            cut, tensors, sent_share = _apply_codec(engine, choice, inputs, examples.get_sent_inputs(index)[0].nbytes)
             early = range(choice.exit) if choice.early_exit else ()
             answer = run_segment(engine, choice.variant, cut, manifest.end(choice), choice.exit, early, tensors)
             found = kind.summarise(answer.tensors)
@@ -259,8 +259,8 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
             continue
         score = kind.compare(found, expected)
         if manifest.answer == TENSORS:  # a summary has only some of the values
-            score = min(score, 1 - difference_of(answer.tensors, exact).relative)
-        time_s = manifest.reference_s(choice.variant, 0, cut, None) + answer.reference_s
+            score = min(score, 1 - measure_deviation(answer.tensors, exact).relative)
+        time_s = manifest.sum_reference_s(choice.variant, 0, cut, None) + answer.reference_s
         counts_for = classes or find_classes(manifest, found)
         trials.append(_Trial(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
     return trials
@@ -272,9 +272,9 @@ def _apply_codec(engine: Engine, choice: Decision, tensors: Tensors, file_bytes:
         return 0, tensors, 1.0
     payload = pack(tensors, choice.codec)
     if is_for_pictures(choice.codec):
-        return 0, unpack(payload).tensors, num_bytes(payload.frames) / file_bytes
+        return 0, unpack(payload).tensors, count_frame_bytes(payload.frames) / file_bytes
     last = engine.manifest.num_stages - 1
     for cut in range(last):
         tensors = engine.run(choice.variant, cut, cut + 1, None, unpack(payload).tensors)
         payload = pack(tensors, choice.codec)
-    return last, unpack(payload).tensors, num_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in tensors))
+    return last, unpack(payload).tensors, count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in tensors))

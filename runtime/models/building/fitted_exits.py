@@ -23,12 +23,12 @@ from drlctl.runtime.artifacts.reading import PROBABILITIES, Reading
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.deviation import Tensors
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 from drlctl.runtime.models.building.measure import MAX_EARLY_EXIT_LOSS
-from drlctl.runtime.models.graph.basics import channel_axis
+from drlctl.runtime.models.graph.basics import find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import trial_session
+from drlctl.runtime.models.graph.trial import open_trial_session
 
 MAX_FITTED = 1000
 LEAST_SAVING, EXIT_COST = 0.15, 0.05
@@ -52,7 +52,7 @@ class ExitFitter:
         self._graph = graph
         self._reading = reading
         self._convert = convert
-        self._output, *others = graph.output_specs()[-1]
+        self._output, *others = graph.get_output_specs()[-1]
         if others or self._output.dtype != "float32":
             raise InvalidModel("the network must have one output of float32")
         flops = {cut.tensors: cut.flops for cut in find_cuts(graph.model.graph)}
@@ -77,7 +77,7 @@ class ExitFitter:
         gains = {}
         for cuts in (*itertools.combinations(logits, 1), *itertools.combinations(logits, 2)):
             answers = np.stack([*(logits[cut] for cut in cuts), scores])
-            entropies = normalised_entropy(answers)
+            entropies = compute_normalised_entropy(answers)
             costs = [*(self.places[cut] for cut in cuts), 1.0]
             thresholds = calibrate_thresholds(entropies, answers.argmax(axis=2) == scores.argmax(axis=1), costs, MAX_EARLY_EXIT_LOSS)
             taken = take_exits(entropies, thresholds)
@@ -102,7 +102,7 @@ class ExitFitter:
 
     def _find_features(self, cut: int) -> tuple[str, tuple[int, ...]] | None:
         """The name and the shape of the largest tensor of features at a cut."""
-        tensors = zip(self._graph.cuts[cut], self._graph.specs(cut), strict=True)
+        tensors = zip(self._graph.cuts[cut], self._graph.get_specs(cut), strict=True)
         found = [(name, spec.shape) for name, spec in tensors if spec.dtype == "float32" and len(spec.shape) > 1 and spec.shape[0] == 1]
         return max(found, key=lambda pair: math.prod(pair[1]), default=None)
 
@@ -110,18 +110,18 @@ class ExitFitter:
         """The network's logits [N, classes], and then the features [N, F] at each cut."""
         model = deepcopy(self._graph.model)
         model.graph.output.extend(onnx.ValueInfoProto(name=self._append_pooling(model, cut)) for cut in cuts)
-        session = trial_session(model)
+        session = open_trial_session(model)
 
         def run(index: int) -> Any:
             return session.run(None, dict(zip(self._graph.cuts[0], self._convert(examples.inputs(index)), strict=True)))
 
         rows = map_in_threads(run, sample_indices(len(examples.labels), MAX_FITTED).tolist())
         scores, *features = (np.stack(column).reshape(len(rows), -1) for column in zip(*rows, strict=True))
-        return [self._reading.logits(scores), *features]
+        return [self._reading.to_logits(scores), *features]
 
     def _append_pooling(self, model: onnx.ModelProto, cut: int) -> str:
         tensor, shape = self._find_features(cut) or ("", ())
-        axis = channel_axis(shape)
+        axis = find_channel_axis(shape)
         if len(shape) == 2:
             return _append(model, "Identity", tensor)
         if axis != 1:

@@ -16,7 +16,7 @@ AGREEMENT = "its accuracies are agreement with the trained network, because the 
 """The note of a model whose examples were labelled by its own network."""
 
 
-def renumbered(splits: Mapping[str, Examples], old: Sequence[str], new: Sequence[str]) -> dict[str, Examples] | None:
+def renumber_labels(splits: Mapping[str, Examples], old: Sequence[str], new: Sequence[str]) -> dict[str, Examples] | None:
     """The examples with labels that index `new` in place of `old`; None if a label's class is not among the new ones.
 
     Without `old`, a class is called by its number.
@@ -29,10 +29,10 @@ def renumbered(splits: Mapping[str, Examples], old: Sequence[str], new: Sequence
     return {name: replace(part, labels=numbers[np.searchsorted(labels, part.labels)]) for name, part in splits.items()}
 
 
-def labelled_by(logits: Callable[[list[np.ndarray]], np.ndarray], splits: Mapping[str, Examples]) -> dict[str, Examples]:
+def label_by_network(logits: Callable[[list[np.ndarray]], np.ndarray], splits: Mapping[str, Examples]) -> dict[str, Examples]:
     """The examples with a network's answers as labels.  `logits`: the inputs of one request -> float32 [1, num_classes]."""
 
-    def answers(part: Examples) -> np.ndarray:
+    def predict_labels(part: Examples) -> np.ndarray:
         return np.array([logits(part.inputs(index)).argmax() for index in range(len(part.labels))], dtype=np.int64)
 
-    return {name: replace(part, labels=answers(part)) for name, part in splits.items()}
+    return {name: replace(part, labels=predict_labels(part)) for name, part in splits.items()}

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.building.builder import Exported, Original, converter, write_model
+from drlctl.runtime.models.building.builder import Exported, Original, make_converter, write_model
 from drlctl.runtime.models.datasets.sample import examples_of
-from drlctl.runtime.models.graph.onnx_file import graph_size, read_graph, without_maps
-from drlctl.runtime.models.graph.untouched import in_onnx_runtime
+from drlctl.runtime.models.graph.onnx_file import measure_graph, read_graph, replace_maps
+from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.variant_names import DENSE
 from drlctl.runtime.progress import Progress
 
@@ -24,5 +24,5 @@ def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> N
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
     model = read_graph(file)
-    original = Original({DENSE: Exported(without_maps(model), *graph_size(model))}, in_onnx_runtime(model), converter(spec))
+    original = Original({DENSE: Exported(replace_maps(model), *measure_graph(model))}, wrap_onnx_model(model), make_converter(spec))
     write_model(spec, original, classes, splits, directory, progress)

@@ -14,18 +14,18 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.any_length import check_lengths
-from drlctl.runtime.models.building.builder import Exported, Original, add_ordered_exits, converter, stage_as_specified, write_model
-from drlctl.runtime.models.building.fitted_labels import AGREEMENT, labelled_by, renumbered
+from drlctl.runtime.models.building.builder import Exported, Original, add_ordered_exits, make_converter, stage_as_specified, write_model
+from drlctl.runtime.models.building.fitted_labels import AGREEMENT, label_by_network, renumber_labels
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
-from drlctl.runtime.models.graph.onnx_file import tensor_type
+from drlctl.runtime.models.graph.onnx_file import read_tensor_type
 from drlctl.runtime.models.graph.pooling import append_pooling, pool_answers
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
-from drlctl.runtime.models.learn.export import export_graph, in_pytorch
+from drlctl.runtime.models.learn.export import export_graph, wrap_torch_module
 from drlctl.runtime.models.learn.network_variants import check_forms, make_forms
-from drlctl.runtime.models.learn.train import one_thread
-from drlctl.runtime.models.learn.trained_network import untrained_network
-from drlctl.runtime.models.quantise.graph_variants import VARIANTS, calibration_inputs
+from drlctl.runtime.models.learn.train import use_one_thread
+from drlctl.runtime.models.learn.trained_network import make_untrained_network
+from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
 from drlctl.runtime.progress import Progress
 
@@ -46,19 +46,19 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
     if spec.fitted_classes:
-        spec, splits = _with_fitted_labels(spec, classes, splits)
+        spec, splits = _relabel_examples(spec, classes, splits)
         classes = spec.fitted_classes
     train = splits["train"]
-    convert = converter(spec)
+    convert = make_converter(spec)
     inputs = convert(train.inputs(0))
     share = TRAINING_SHARE if spec.is_trained_here else 0.0
-    with one_thread():
+    with use_one_thread():
         if spec.is_trained_here:
             networks = make_forms(spec, len(classes), train, directory / TRAINED_NAME, lambda phase, done: progress(phase, share * done))
         else:
-            networks = {DENSE: untrained_network(spec, len(classes), inputs)}
+            networks = {DENSE: make_untrained_network(spec, len(classes), inputs)}
         progress("exporting", share)
-        untouched = pool_answers(in_pytorch(networks[DENSE]), spec.pooling, list(spec.inputs))
+        untouched = pool_answers(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
         forms = {}
         if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
             try:
@@ -78,22 +78,22 @@ def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:
     outputs = zip(spec.own_outputs, graph.output, strict=False)  # of exits, which have one shape, the specification has only the last
     return replace(
         spec,
-        own_inputs=tuple(map(tensor_type, graph.input)),
-        own_outputs=tuple(replace(tensor_type(value), name=own.name) for own, value in outputs),
+        own_inputs=tuple(map(read_tensor_type, graph.input)),
+        own_outputs=tuple(replace(read_tensor_type(value), name=own.name) for own, value in outputs),
     )
 
 
-def _with_fitted_labels(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
+def _relabel_examples(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
     """Relabel the examples from the data set's `classes` to the training job's.  A note says so if the network gave the labels."""
     if not spec.has_labels:
         return spec, splits
-    if (same := renumbered(splits, classes, spec.fitted_classes)) is not None:
+    if (same := renumber_labels(splits, classes, spec.fitted_classes)) is not None:
         return spec, same
-    convert = converter(spec)
-    network = in_pytorch(untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0))))
+    convert = make_converter(spec)
+    network = wrap_torch_module(make_untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0))))
     output = spec.reading.outputs[0] if spec.is_untouched and not spec.has_exits else -1
-    with one_thread():
-        labelled = labelled_by(lambda inputs: list(network(convert(inputs)).values())[output], splits)
+    with use_one_thread():
+        labelled = label_by_network(lambda inputs: list(network(convert(inputs)).values())[output], splits)
     return replace(spec, notes=tuple(dict.fromkeys((*spec.notes, AGREEMENT)))), labelled
 
 
@@ -117,12 +117,12 @@ def check_buildable(spec: ModelSpec) -> None:
         return
     classes, splits = examples_of(spec, dict.fromkeys(SIZES, NUM_TRIAL_IMAGES))
     inputs = splits["train"].inputs(0)
-    with one_thread():
-        network = untrained_network(spec, len(spec.fitted_classes or classes), inputs)
+    with use_one_thread():
+        network = make_untrained_network(spec, len(spec.fitted_classes or classes), inputs)
         model = export_network(spec, network, inputs).model
         check_forms(spec, network, torch.from_numpy(inputs[0]))
     graph = add_ordered_exits(spec, stage_as_specified(spec, model, inputs), splits["train"])
     for kind in sorted({parse_variant(name).graph for name in spec.variants}):
-        staged = VARIANTS[kind](graph, calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
-        for segment in staged.segments():
+        staged = VARIANTS[kind](graph, take_calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
+        for segment in staged.list_segments():
             staged.extract(*segment)

@@ -17,9 +17,9 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import kind_of
+from drlctl.runtime.inference.quality import make_answer_kind
 from drlctl.runtime.pictures import PictureFiles
 from drlctl.runtime.transport.codecs.payload import pack
 
@@ -45,7 +45,7 @@ def evaluate(engine: Engine, examples: Examples) -> dict[str, ExitResults]:
 def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitResults:
     """The correctness and entropy of each exit's answers.  Only logits of classes have an entropy; for other answers it is 0."""
     ends = engine.manifest.exit_ends
-    kind = kind_of(engine.manifest)
+    kind = make_answer_kind(engine.manifest)
     reading = engine.manifest.reading
     right, entropies = np.zeros((2, len(ends), len(examples.labels)))
 
@@ -55,7 +55,7 @@ def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitR
             answer = engine.run(variant, 0, end, exit, inputs)
             right[exit, index] = kind.is_right(answer, examples.labels[index])
             if engine.manifest.answer == CLASS:
-                entropies[exit, index] = normalised_entropy(reading.logits(answer[reading.outputs[0]].reshape(-1)))
+                entropies[exit, index] = compute_normalised_entropy(reading.to_logits(answer[reading.outputs[0]].reshape(-1)))
 
     map_in_threads(answer_example, range(len(examples.labels)))
     return ExitResults(correct=right.astype(np.uint8), entropies=entropies)
@@ -66,25 +66,25 @@ def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: f
     engine = Engine(directory)
     found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
     save_examples(directory, examples, {split: found.get(split, {}) for split in examples})
-    references = _reference_times(engine, examples[SPLITS[0]].inputs(0))
+    references = _measure_reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
     for name, info in engine.manifest.variants.items():
         measured = msgspec.structs.replace(
             info,
-            parameters=_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
+            parameters=_find_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
             head_reference_s=references[name][1],
             accuracy={split: tuple(each[name].correct.mean(axis=1).tolist()) for split, each in found.items()},
         )
         if has_entropies:
-            measured = _calibrated(measured, engine.manifest, found[SPLITS[0]][name], max_accuracy_loss)
+            measured = _calibrate_exits(measured, engine.manifest, found[SPLITS[0]][name], max_accuracy_loss)
         variants[name] = measured
-    pictures = _timed_decoding(engine.manifest, examples[SPLITS[0]])
+    pictures = _time_decoding(engine.manifest, examples[SPLITS[0]])
     write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
 
 
-def _reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
+def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
     """Variant -> (seconds of each stage, seconds of each head), by which emulated tiers are slowed down: medians of several rounds.
 
     Each round runs all segments, so that other load on the host affects all of them equally.  Within a round the fastest of several runs
@@ -95,11 +95,11 @@ def _reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, t
     for variant in manifest.variants:
         segments += [(variant, stage, stage + 1, None) for stage in range(manifest.num_stages)]
         segments += [(variant, end, end, exit) for exit, end in enumerate(manifest.exit_ends)]
-    inputs = {variant: engine.tensors_at_cuts(variant, given) for variant in manifest.variants}
+    inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}
     rounds = list[list[float]]()
     start_s = time.perf_counter()
     while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S):
-        rounds.append([_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
+        rounds.append([_time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
     seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))
     return {
         variant: (
@@ -110,19 +110,19 @@ def _reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, t
     }
 
 
-def _fastest_s(work: Callable[[], object]) -> float:
+def _time_fastest_s(work: Callable[[], object]) -> float:
     """The shortest of several consecutive runs."""
     return min(timeit.repeat(work, number=1, repeat=NUM_REPEATS)[1:])
 
 
-def _parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
+def _find_parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
     """The values of sizes and settings at the cuts of a user's network, for `VariantInfo.parameters`.
 
     These are small tensors that have no batch axis, or that hold integers.  Texts are recorded as empty.
     """
     manifest = engine.manifest
     found: dict[str, tuple[int | float, ...]] = {}
-    for cut, tensors in enumerate(engine.tensors_at_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()):
+    for cut, tensors in enumerate(engine.run_to_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()):
         for index, tensor in enumerate(tensors):
             is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
             if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
@@ -132,7 +132,7 @@ def _parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> d
     return found
 
 
-def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | None:
+def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | None:
     """The manifest's picture input with the time to decode a file: a line through the shortest times of some files.
 
     Without files among the examples, it is measured on the same pictures as JPEG files.
@@ -141,17 +141,17 @@ def _timed_decoding(manifest: Manifest, examples: Examples) -> PictureInput | No
         return None
     chosen = sample_indices(len(examples.labels))[:: max(1, len(examples.labels) // NUM_DECODED)]
     if isinstance(examples.images, PictureFiles):
-        files = [examples.sent(index)[0] for index in chosen]
+        files = [examples.get_sent_inputs(index)[0] for index in chosen]
     else:
         files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
-    seconds = np.array([_fastest_s(partial(manifest.decode, file)) for file in files])
+    seconds = np.array([_time_fastest_s(partial(manifest.decode, file)) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
     slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
     fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
     return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
 
 
-def _calibrated(info: VariantInfo, manifest: Manifest, results: ExitResults, max_accuracy_loss: float) -> VariantInfo:
+def _calibrate_exits(info: VariantInfo, manifest: Manifest, results: ExitResults, max_accuracy_loss: float) -> VariantInfo:
     """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither.
 
     In a task, an answer that only a smaller model gets right does not make up for a lost one.  Independent models have many such answers,
@@ -160,7 +160,7 @@ def _calibrated(info: VariantInfo, manifest: Manifest, results: ExitResults, max
     exit_ends = manifest.exit_ends
     if len(exit_ends) < 2:
         return info
-    costs = info.exit_costs_s(exit_ends)
+    costs = info.compute_exit_costs_s(exit_ends)
     correct = results.correct & results.correct[-1] if manifest.models else results.correct
     thresholds = calibrate_thresholds(results.entropies, correct, costs, max_accuracy_loss)
     taken = take_exits(results.entropies, thresholds)

@@ -17,21 +17,21 @@ from pathlib import Path
 import psutil
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import SystemFailure, UnknownModel, unknown_name
+from drlctl.runtime.errors import SystemFailure, UnknownModel, describe_unknown_name
 from drlctl.runtime.inference.engine import Engine
 
 NUM_LOADS = 3
 LONGEST_LOAD_S = 300.0
 
 
-def loaded_bytes(directory: Path, variant: str) -> int:
+def measure_loaded_bytes(directory: Path, variant: str) -> int:
     """Growth of a process's resident set when it loads all segments of a variant, as the median of NUM_LOADS processes.
 
     Raises UnknownModel if the model or variant does not exist, and SystemFailure if a process fails or takes too long.
     """
     manifest = load_manifest(directory)
     if variant not in manifest.variants:
-        raise UnknownModel(unknown_name(f"variant of {manifest.model}", variant, sorted(manifest.variants)))
+        raise UnknownModel(describe_unknown_name(f"variant of {manifest.model}", variant, sorted(manifest.variants)))
     return int(statistics.median(_load_in_new_process(directory, variant) for _ in range(NUM_LOADS)))
 
 
@@ -46,7 +46,7 @@ def _load_in_new_process(directory: Path, variant: str) -> int:
         raise SystemFailure(f"the process that loads {variant} of {directory} returned no number: {exc}") from exc
 
 
-def growth_bytes(directory: Path, variant: str) -> int:
+def measure_growth_bytes(directory: Path, variant: str) -> int:
     """Load a variant in this process, and return the growth of the resident set.  Raises UnknownModel."""
     engine = Engine(directory)
     process = psutil.Process()
@@ -58,4 +58,4 @@ def growth_bytes(directory: Path, variant: str) -> int:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(f"{growth_bytes(Path(sys.argv[1]), sys.argv[2])}\n")
+    sys.stdout.write(f"{measure_growth_bytes(Path(sys.argv[1]), sys.argv[2])}\n")

@@ -13,11 +13,11 @@ import onnx
 from onnx import helper
 from safetensors.numpy import save as save_tensors
 
-from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, SegmentFile, VariantInfo, segment_key, store
+from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, SegmentFile, VariantInfo, name_segment, store
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.batch_axis import for_batches
+from drlctl.runtime.models.graph.batch_axis import enable_batches
 from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph
-from drlctl.runtime.models.graph.weights import detach_weights, detached_names
+from drlctl.runtime.models.graph.weights import detach_weights, list_detached_names
 
 Specs = tuple[TensorSpec, ...]
 
@@ -37,33 +37,33 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
     thin, arrays = detach_weights(graph)
     segments = {}
     reasons = {}
-    for start, stop, exit in thin.segments():
-        key = segment_key(start, stop, exit)
-        segment, reasons[key] = for_batches(thin.extract(start, stop, exit), thin.specs(start), thin.ranks, arrays)
+    for start, stop, exit in thin.list_segments():
+        key = name_segment(start, stop, exit)
+        segment, reasons[key] = enable_batches(thin.extract(start, stop, exit), thin.get_specs(start), thin.ranks, arrays)
         segments[key] = write_graph(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
     info = VariantInfo(
-        cuts=(inputs, *(graph.specs(cut) for cut in range(1, graph.num_stages + 1))),
+        cuts=(inputs, *(graph.get_specs(cut) for cut in range(1, graph.num_stages + 1))),
         varying=thin.is_varying,
         segments=segments,
         weights=store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays)) if arrays else None,
-        outputs=graph.output_specs(),
+        outputs=graph.get_output_specs(),
         stage_reference_s=(0.0,) * graph.num_stages,
         head_reference_s=(0.0,) * len(graph.exit_ends),
         accuracy={},
         size_bytes=graph.size_bytes,
     )
-    return WrittenVariant(info, graph.exit_ends, reasons[segment_key(0, graph.num_stages, len(graph.exit_ends) - 1)])
+    return WrittenVariant(info, graph.exit_ends, reasons[name_segment(0, graph.num_stages, len(graph.exit_ends) - 1)])
 
 
 def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> WrittenVariant:
     """Write an uncut model as one stage whose head passes its outputs on.  `inputs`, `outputs`: the tensors of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
     whole = write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
-    head = write_graph(passing(outputs), directory, f"{name}/head.onnx", any_batch=False)
+    head = write_graph(make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(
         cuts=(inputs, outputs),
         varying=True,
-        segments={segment_key(0, 1, None): whole, segment_key(0, 1, 0): whole, segment_key(1, 1, 0): head},
+        segments={name_segment(0, 1, None): whole, name_segment(0, 1, 0): whole, name_segment(1, 1, 0): head},
         outputs=(outputs,),
         stage_reference_s=(0.0,),
         head_reference_s=(0.0,),
@@ -76,10 +76,10 @@ def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory
 def write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
     """Write the file of a segment."""
     stored = store(directory, path, segment.SerializeToString(deterministic=True))
-    return SegmentFile(**msgspec.structs.asdict(stored), weights=detached_names(segment), any_batch=any_batch)
+    return SegmentFile(**msgspec.structs.asdict(stored), weights=list_detached_names(segment), any_batch=any_batch)
 
 
-def passing(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
+def make_passthrough(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
     """A model that returns its inputs, which have these types and any shapes."""
     types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
     inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))

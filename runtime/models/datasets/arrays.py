@@ -64,7 +64,7 @@ def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
     return Arrays(inputs, None if labels is None else labels.astype(np.int64), tuple(classes.tolist()))
 
 
-def in_order(inputs: Mapping[str, T], names: Sequence[str], source: object) -> list[T]:
+def order_inputs(inputs: Mapping[str, T], names: Sequence[str], source: object) -> list[T]:
     """The arrays, or their specifications, for the inputs `names` of a network.  A single array fits a single input, whatever its name is.
 
     `source`: for the message of InvalidDataset, which is raised if names are missing or unknown.
@@ -76,12 +76,12 @@ def in_order(inputs: Mapping[str, T], names: Sequence[str], source: object) -> l
     return [inputs[name] for name in names]
 
 
-def by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
+def split_by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
     """For each input, its tensors of all N examples as messages carry them: [N, ...].  `source`: for the message of InvalidDataset."""
-    arrays = in_order(found.inputs, [own.name for own in types], source)
+    arrays = order_inputs(found.inputs, [own.name for own in types], source)
     if [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)] and arrays[0].ndim == 1 and found.labels is None:
         arrays = [arrays[0][None]]  # one series of numbers, and not many of length 1
-    columns = [to_message(_examples_of(array, own, source)) for array, own in zip(arrays, types, strict=True)]
+    columns = [to_message(_shape_examples(array, own, source)) for array, own in zip(arrays, types, strict=True)]
     counts = {len(column) for column in columns if len(column) != 1} | ({len(found.labels)} if found.labels is not None else set())
     if len(counts) > 1 or 0 in counts:
         every = found.inputs | ({LABELS: found.labels} if found.labels is not None else {})
@@ -97,7 +97,7 @@ def has_dtype(array: np.ndarray, own: TensorType) -> bool:
     return array.dtype == own.dtype
 
 
-def _examples_of(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:
+def _shape_examples(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:
     """Reshape an array to [N, ...], with one tensor of the input for each example.
 
     The array's rows may be such tensors, with or without their batch axis.  Or the whole array may be one such tensor.

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.files import cache_dir, write_atomically
+from drlctl.runtime.files import get_cache_dir, write_atomically
 from drlctl.runtime.models.datasets.dataset import PARTS, Dataset
 
 BUILT_IN = ("digits",)
@@ -31,30 +31,30 @@ log = logging.getLogger(__name__)
 
 def load_built_in(name: str, seed: int) -> Dataset:
     """A data set in BUILT_IN.  The same seed gives the same splits.  Logs a warning if the cache cannot be written."""
-    path = _path(name, seed)
+    path = _locate_cache(name, seed)
     cached = _read(path)
     if cached is not None:
         return cached
     module = importlib.import_module(f"drlctl.runtime.models.datasets.{name}")
     dataset = Dataset(classes=module.CLASSES, splits=module.load_splits(seed))
     try:
-        write_atomically(path, _packed(dataset))
+        write_atomically(path, _pack(dataset))
     except OSError as exc:
         log.warning("cannot write %s: %s; loading the data set will take seconds each time", path, exc.strerror)
     return dataset
 
 
-def _path(name: str, seed: int) -> Path:
+def _locate_cache(name: str, seed: int) -> Path:
     """The cache file, which depends on the seed, the code and the versions of libraries."""
     digest = hashlib.sha256()
     here = Path(__file__).parent
     for source in (f"{name}.py", *_SOURCES):
         digest.update((here / source).read_bytes())
     digest.update(" ".join(map(version, _LIBRARIES)).encode())
-    return cache_dir() / "datasets" / f"{name}-{seed}-{digest.hexdigest()[:16]}.npz"
+    return get_cache_dir() / "datasets" / f"{name}-{seed}-{digest.hexdigest()[:16]}.npz"
 
 
-def _packed(dataset: Dataset) -> bytes:
+def _pack(dataset: Dataset) -> bytes:
     file = io.BytesIO()
     arrays = {f"{kind}_{part}": getattr(dataset.splits[part], kind) for part in PARTS for kind in ("images", "labels")}
     np.savez(file, allow_pickle=False, classes=np.array(dataset.classes), **arrays)

@@ -18,7 +18,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.files import visible
+from drlctl.runtime.files import list_visible
 from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.pictures import Mode, are_grey, find_pictures, read_pictures
 
@@ -40,7 +40,7 @@ Finder = Callable[[Path], list[Path]]
 
 def matches(path: Path) -> bool:
     """Whether at least two subfolders of the directory, or of its subfolder `train`, have pictures."""
-    return len(_class_names(list_files(path)["train"])) > 1
+    return len(_list_class_names(list_files(path)["train"])) > 1
 
 
 def load(path: Path) -> Dataset:
@@ -53,7 +53,7 @@ def load(path: Path) -> Dataset:
 def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, ...], dict[str, Pictures]]:
     """Classes, and the pictures of each split, which are not read.  Errors as for `load`.  `find`: lists the files in a folder."""
     parts = list_files(path, find)
-    classes = _class_names(parts["train"])
+    classes = _list_class_names(parts["train"])
     if len(classes) < 2:
         raise InvalidDataset(f"{path} must have files to train on in at least 2 subfolders, one for each class; got {len(classes)}")
     for part, files in parts.items():
@@ -96,7 +96,7 @@ def _find_parts(path: Path) -> dict[Path, str]:
     """Folder -> its split.  If only one subfolder has several splits, they are taken from there."""
     if parts := _match_parts(path):
         return parts
-    inner = [parts for parts in map(_match_parts, visible(path)) if len(parts) > 1]
+    inner = [parts for parts in map(_match_parts, list_visible(path)) if len(parts) > 1]
     if len(inner) == 1:
         return inner[0]
     return {path: "train"}
@@ -104,7 +104,7 @@ def _find_parts(path: Path) -> dict[Path, str]:
 
 def _match_parts(path: Path) -> dict[Path, str]:
     """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, like `bus`."""
-    parts = {child: part for name, part in PART_NAMES.items() for child in visible(path, "*/") if child.name.lower() == name}
+    parts = {child: part for name, part in PART_NAMES.items() for child in list_visible(path, "*/") if child.name.lower() == name}
     if any(_walk_folders(child) for child, part in parts.items() if part == "train"):
         return parts
     return {}
@@ -112,10 +112,10 @@ def _match_parts(path: Path) -> dict[Path, str]:
 
 def _walk_folders(folder: Path) -> list[Path]:
     """All visible folders below this one, also behind symbolic links."""
-    return [inner for child in visible(folder, "*/") for inner in (child, *_walk_folders(child))]
+    return [inner for child in list_visible(folder, "*/") for inner in (child, *_walk_folders(child))]
 
 
-def _class_names(files: dict[Path, str]) -> tuple[str, ...]:
+def _list_class_names(files: dict[Path, str]) -> tuple[str, ...]:
     return tuple(sorted(set(files.values())))
 
 

@@ -11,13 +11,13 @@ import numpy as np
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import folder, load_dataset
-from drlctl.runtime.models.datasets.arrays import LABELS, by_example, is_array_file, read_arrays
+from drlctl.runtime.models.datasets.arrays import LABELS, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
-from drlctl.runtime.transport.codecs.raw import raw_bytes
+from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.datasets.folder import Pictures
@@ -48,7 +48,7 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
     Raises InvalidDataset if the data cannot be read, have changed since the specification was made, or have other classes.
     """
     if spec.dataset is None:
-        return (), _without_data(spec)
+        return (), _make_examples(spec)
     if spec.data_sha256 is not None and hash_data(Path(spec.dataset)) != spec.data_sha256:
         raise InvalidDataset(f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build` again")
     if spec.is_trained_here and spec.pictures is None:
@@ -60,11 +60,11 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
     if spec.labels == "data" and not is_sound and spec.dataset in BUILT_IN:
         dataset = load_dataset(spec.dataset)
         sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
-        return dataset.classes, {part: _first(dataset.splits[part], size, spec) for part, size in sizes.items()}
+        return dataset.classes, {part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()}
     if spec.labels == "data":
         classes, parts = folder.list_pictures(Path(spec.dataset), find_sounds if is_sound else find_pictures)
         if spec.classes:
-            outputs = output_of_folders(classes, spec.classes)
+            outputs = map_folders_to_outputs(classes, spec.classes)
             parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
     else:
         if is_sound:
@@ -82,14 +82,14 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
     }
 
 
-def _without_data(spec: ModelSpec) -> dict[str, Examples]:
+def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
     """The inputs in the specification's example file, or else random ones."""
     if spec.example is not None:
         arrays = read_arrays(Path(spec.example), [own.name for own in spec.own_inputs])
-        first, *further = by_example(arrays, spec.own_inputs, spec.example)
+        first, *further = split_by_example(arrays, spec.own_inputs, spec.example)
         return dict.fromkeys(PARTS, Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further)))
     rng = np.random.default_rng(spec.fit.seed)
-    example_bytes = sum(map(raw_bytes, spec.inputs.values()))
+    example_bytes = sum(map(count_raw_bytes, spec.inputs.values()))
     num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes)))
     return {part: draw_examples(spec.inputs.values(), num, rng) for part in PARTS}
 
@@ -99,14 +99,14 @@ def _sample_arrays(spec: ModelSpec, path: Path, sizes: dict[str, int]) -> tuple[
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
-    first, *further = by_example(found, spec.own_inputs, path)
+    first, *further = split_by_example(found, spec.own_inputs, path)
     if found.labels is None or spec.labels == "network":
         labels = np.full(len(first), NO_LABEL, dtype=np.int64)
     else:
         labels = found.labels
     chosen = _choose({"train": list(range(len(first)))}, sizes, np.random.default_rng(spec.fit.seed))
     every = Examples(images=first, labels=labels, further=tuple(further))
-    return spec.classes or found.classes, {part: every.rows(np.array(rows)) for part, rows in chosen.items()}
+    return spec.classes or found.classes, {part: every.select_rows(np.array(rows)) for part, rows in chosen.items()}
 
 
 def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
@@ -115,17 +115,17 @@ def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Gen
     Missing parts are taken from the others.  Training examples are used for the evaluation only if there are no other ones.
     """
     if set(parts) == set(sizes):
-        return {part: _drawn(parts[part], rng)[:size] for part, size in sizes.items()}
+        return {part: _shuffle(parts[part], rng)[:size] for part, size in sizes.items()}
     if len(parts) == 1:
         return _divide(next(iter(parts.values())), sizes, rng)
     (held,) = (pictures for part, pictures in parts.items() if part != "train")
-    train = {"train": _drawn(parts["train"], rng)[: sizes["train"]]}
+    train = {"train": _shuffle(parts["train"], rng)[: sizes["train"]]}
     return train | _divide(held, {part: size for part, size in sizes.items() if part != "train"}, rng)
 
 
 def _divide(examples: list[T], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
     """Divide examples in the proportions of `sizes`.  If they are fewer than parts, every part has all."""
-    every = _drawn(examples, rng)[: sum(sizes.values())]
+    every = _shuffle(examples, rng)[: sum(sizes.values())]
     if len(every) < len(sizes):
         return dict.fromkeys(sizes, every)
     ends = np.maximum(np.cumsum(list(sizes.values())) * len(every) // sum(sizes.values()), 1)
@@ -133,11 +133,11 @@ def _divide(examples: list[T], sizes: dict[str, int], rng: np.random.Generator) 
     return {part: every[min(start, end - 1) : end] for part, start, end in zip(sizes, starts, ends, strict=True)}
 
 
-def _drawn(examples: list[T], rng: np.random.Generator) -> list[T]:
+def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
     return [examples[index] for index in rng.permutation(len(examples))]
 
 
-def output_of_folders(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
+def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
     """For each class folder, the index of the network's output with the same name, or else the folder's name as a number.
 
     Raises InvalidDataset for a folder that matches no output, or several.
@@ -175,8 +175,8 @@ def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
     return Examples(images=PictureFiles(contents[:num_kept], channels, frame), labels=np.array(labels[:num_kept], dtype=np.int64))
 
 
-def _first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:
+def _take_first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:
     if examples.images.shape[1:] != spec.input.shape:
         got, expected = (list(shape) for shape in (examples.images.shape[1:], spec.input.shape))
         raise InvalidDataset(f"pictures of {spec.dataset} have the shape {got}, and the network's input has {expected}")
-    return examples.rows(slice(size))
+    return examples.select_rows(slice(size))

@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import visible
+from drlctl.runtime.files import list_visible
 
 SUFFIX = ".wav"
 MIN_VARIANCE = 1e-7
@@ -21,7 +21,7 @@ MIN_VARIANCE = 1e-7
 
 def find_sounds(folder: Path, pattern: str = "*") -> list[Path]:
     """Sorted sound files in a folder, recognised by their suffix.  Empty if the folder does not exist."""
-    return [file for file in visible(folder, pattern) if file.suffix.lower() == SUFFIX and file.is_file()]
+    return [file for file in list_visible(folder, pattern) if file.suffix.lower() == SUFFIX and file.is_file()]
 
 
 def read_rate_hz(file: Path) -> int:
@@ -33,7 +33,7 @@ def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
     """The mean of a file's channels, float32 [number of samples].  Raises InvalidDataset, also for another sampling rate."""
     found_hz, values = _read(file)
     if found_hz != rate_hz:
-        raise InvalidDataset(f"{_name(file)} must have {rate_hz} samples per second, got {found_hz}; convert it first")
+        raise InvalidDataset(f"{_describe_file(file)} must have {rate_hz} samples per second, got {found_hz}; convert it first")
     if values.dtype.kind in "iu":
         limits = np.iinfo(values.dtype)
         half = (limits.max + 1 - limits.min) / 2
@@ -52,7 +52,7 @@ def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool 
     return fitted.reshape(shape)
 
 
-def _name(file: Path | bytes) -> str:
+def _describe_file(file: Path | bytes) -> str:
     if isinstance(file, Path):
         return str(file)
     return f"the file of {len(file)} bytes"
@@ -67,4 +67,4 @@ def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
         with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata
             return wavfile.read(file if isinstance(file, Path) else io.BytesIO(file))
     except Exception as exc:  # scipy raises errors of many kinds for damaged files
-        raise InvalidDataset(f"{_name(file)} is not a sound that can be read: {exc}") from exc
+        raise InvalidDataset(f"{_describe_file(file)} is not a sound that can be read: {exc}") from exc

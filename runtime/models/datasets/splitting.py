@@ -28,7 +28,7 @@ def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples
         rest, validation = take(rest, round(len(rest.labels) * VALIDATION_FRACTION), seed)
         parts = {**parts, "validation": validation}
     whole = {"train": rest, "validation": parts["validation"], "test": parts["test"]}
-    return {name: _mixed(part, seed) for name, part in whole.items()}
+    return {name: _shuffle_sorted(part, seed) for name, part in whole.items()}
 
 
 def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]:
@@ -39,11 +39,11 @@ def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]
         rest, taken = train_test_split(everything, test_size=count, stratify=labels, random_state=seed)
     except ValueError as exc:
         raise InvalidDataset(f"cannot divide {len(labels)} pictures so that {count} of them contain every class: {exc}") from exc
-    return examples.rows(rest), examples.rows(taken)
+    return examples.select_rows(rest), examples.select_rows(taken)
 
 
-def _mixed(examples: Examples, seed: int) -> Examples:
+def _shuffle_sorted(examples: Examples, seed: int) -> Examples:
     """Shuffle examples that are sorted by label; leave others as they are."""
     if np.any(np.diff(examples.labels) < 0):
         return examples
-    return examples.rows(np.random.default_rng(seed).permutation(len(examples.labels)))
+    return examples.select_rows(np.random.default_rng(seed).permutation(len(examples.labels)))

@@ -16,8 +16,8 @@ import msgspec
 import onnx
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.basics import read_by
-from drlctl.runtime.models.graph.masks import RANDOM, recomputed_masks
+from drlctl.runtime.models.graph.basics import list_reads
+from drlctl.runtime.models.graph.masks import RANDOM, find_recomputed_masks
 
 ANSWER_KEY = "drlctl.answer"
 """Key of a graph's metadata that marks its outputs as one answer, such as the entries of a dictionary."""
@@ -36,30 +36,30 @@ class Backbone(msgspec.Struct, frozen=True, kw_only=True):
     end: int
     """Last position that can be a cut.  After it comes the last exit's head, which is the last layer with weights."""
 
-    def alive(self, position: int) -> tuple[str, ...]:
+    def list_alive(self, position: int) -> tuple[str, ...]:
         """Tensors that exist at a position and are needed after it, in the order of their computation."""
         return tuple(name for name, born in self.born.items() if born <= position < self.gone.get(name, 0))
 
 
 def find_backbone(graph: onnx.GraphProto) -> Backbone:
-    """Find the backbone of a graph, whose outputs belong to exits as `exit_outputs` describes.
+    """Find the backbone of a graph, whose outputs belong to exits as `find_exit_outputs` describes.
 
     Masks are computed again in each segment that needs them, from the tensors that they depend on.  So a padding mask, which is boolean
     or has values like minus infinity, does not prevent cuts.
     Raises InvalidModel if an output depends on no input, if a constant is random, or if exits do not branch off at rising depth.
     """
-    dependent = dependent_nodes(graph)
+    dependent = find_dependent_nodes(graph)
     _check_constants(graph, dependent)
-    exits = exit_outputs(graph)
-    nodes, born, branches, end = _layout(graph, dependent, exits)
+    exits = find_exit_outputs(graph)
+    nodes, born, branches, end = _lay_out(graph, dependent, exits)
     _check_depths([*(position for position, _ in branches), end], len(nodes))
     gone = dict.fromkeys(exits[-1], len(nodes) + 1)
     for position, taken in branches:
         gone |= {name: max(gone.get(name, 0), position + 1) for name in taken}
-    masks = recomputed_masks(graph, nodes, {name for outputs in exits for name in outputs})
+    masks = find_recomputed_masks(graph, nodes, {name for outputs in exits for name in outputs})
     for at, node in reversed(list(enumerate(nodes, start=1))):
         used = max([at, *(gone.get(name, 0) for name in node.output if name in masks)])
-        gone |= {name: max(gone.get(name, 0), used) for name in read_by(node) if name in born}
+        gone |= {name: max(gone.get(name, 0), used) for name in list_reads(node) if name in born}
     return Backbone(
         nodes=tuple(nodes),
         born={name: at for name, at in born.items() if name not in masks},
@@ -74,7 +74,7 @@ def mark_as_one_answer(graph: onnx.GraphProto) -> None:
     graph.metadata_props.add(key=ANSWER_KEY, value="tensors")
 
 
-def exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
+def find_exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
     """The outputs of each exit, shallowest first.
 
     Several outputs are the logits of one exit each if they have equal shapes and branch off at different depths.  Otherwise they are
@@ -87,7 +87,7 @@ def exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
         return each
     if len(shapes) > 1 or any(entry.key == ANSWER_KEY for entry in graph.metadata_props):
         return (outputs,)
-    _, _, branches, end = _layout(graph, dependent_nodes(graph), each)
+    _, _, branches, end = _lay_out(graph, find_dependent_nodes(graph), each)
     if len({end, *(position for position, _ in branches)}) == len(outputs):
         return each
     return (outputs,)
@@ -97,31 +97,31 @@ Branch = tuple[int, set[str]]
 """The position at which an early exit branches off, and the tensors that its head uses."""
 
 
-def _layout(
+def _lay_out(
     graph: onnx.GraphProto, dependent: Sequence[onnx.NodeProto], exits: Sequence[Sequence[str]]
 ) -> tuple[list[onnx.NodeProto], dict[str, int], list[Branch], int]:
     """The backbone's nodes, the first position of each tensor, the branches of early exits, and the last possible cut."""
-    deepest = _needed_by(dependent, exits[-1])
+    deepest = _find_needed(dependent, exits[-1])
     nodes = [node for index, node in enumerate(dependent) if index in deepest]
     born = {value.name: 0 for value in graph.input}
     born |= {name: at for at, node in enumerate(nodes, start=1) for name in node.output if name}
-    branches = [_branch(dependent, deepest, born, outputs) for outputs in exits[:-1]]
-    return nodes, born, branches, _last_weighted(graph, nodes)
+    branches = [_find_branch(dependent, deepest, born, outputs) for outputs in exits[:-1]]
+    return nodes, born, branches, _find_last_weighted(graph, nodes)
 
 
-def _branch(nodes: Sequence[onnx.NodeProto], deepest: set[int], born: dict[str, int], outputs: Sequence[str]) -> Branch:
+def _find_branch(nodes: Sequence[onnx.NodeProto], deepest: set[int], born: dict[str, int], outputs: Sequence[str]) -> Branch:
     """The position at which an early exit leaves the backbone, and the tensors that it takes.  `deepest`: the backbone's node indices."""
-    head = [nodes[index] for index in _needed_by(nodes, outputs) - deepest]
-    taken = {name for node in head for name in read_by(node) if name in born} or set(outputs)
+    head = [nodes[index] for index in _find_needed(nodes, outputs) - deepest]
+    taken = {name for node in head for name in list_reads(node) if name in born} or set(outputs)
     return max(born[name] for name in taken), taken
 
 
-def dependent_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
+def find_dependent_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
     """The nodes whose result depends on a graph input, in graph order."""
     reached = {value.name for value in graph.input}
     found = []
     for node in graph.node:
-        if not reached.isdisjoint(read_by(node)):
+        if not reached.isdisjoint(list_reads(node)):
             reached.update(name for name in node.output if name)
             found.append(node)
     return found
@@ -137,23 +137,23 @@ def _check_constants(graph: onnx.GraphProto, dependent: Sequence[onnx.NodeProto]
         )
 
 
-def _needed_by(nodes: Sequence[onnx.NodeProto], outputs: Sequence[str]) -> set[int]:
+def _find_needed(nodes: Sequence[onnx.NodeProto], outputs: Sequence[str]) -> set[int]:
     """Indices of the `nodes` that the outputs need."""
     wanted = set(outputs)
     needed = set[int]()
     for index in reversed(range(len(nodes))):
         if not wanted.isdisjoint(nodes[index].output):
             needed.add(index)
-            wanted.update(read_by(nodes[index]))
+            wanted.update(list_reads(nodes[index]))
     if not needed:
         raise InvalidModel(f"output {', '.join(outputs)} depends on no operation on the input, so the model cannot be split")
     return needed
 
 
-def _last_weighted(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> int:
+def _find_last_weighted(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> int:
     """Index of the last node with a weight matrix, or of the last node if there is none.  Weights may be converted first."""
     matrices = {weight.name for weight in graph.initializer if len(weight.dims) > 1}
-    computed = {name for node in dependent_nodes(graph) for name in node.output}
+    computed = {name for node in find_dependent_nodes(graph) for name in node.output}
     for node in graph.node:
         is_matrix = not matrices.isdisjoint(node.input) or any(len(attribute.t.dims) > 1 for attribute in node.attribute)
         if is_matrix and computed.isdisjoint(node.output):

@@ -8,18 +8,20 @@ from collections.abc import Sequence
 import onnx
 
 
-def values_of(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
+def collect_values(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
     """Name -> type of the inputs, the outputs, and the inner tensors whose types are noted."""
     return {value.name: value for value in (*graph.value_info, *graph.output, *graph.input)}
 
 
-def shapes_of(graph: onnx.GraphProto) -> dict[str, tuple[int, ...]]:
+def collect_shapes(graph: onnx.GraphProto) -> dict[str, tuple[int, ...]]:
     """Name -> shape of the inputs, the outputs, the typed inner tensors and the weights.  Variable lengths are 0."""
-    shapes = {name: tuple(max(0, axis.dim_value) for axis in value.type.tensor_type.shape.dim) for name, value in values_of(graph).items()}
+    shapes = {
+        name: tuple(max(0, axis.dim_value) for axis in value.type.tensor_type.shape.dim) for name, value in collect_values(graph).items()
+    }
     return shapes | {weight.name: tuple(weight.dims) for weight in graph.initializer}
 
 
-def readers_of(graph: onnx.GraphProto) -> defaultdict[str, list[int]]:
+def collect_readers(graph: onnx.GraphProto) -> defaultdict[str, list[int]]:
     """Name of a tensor -> the indices of the operators that have it as an input."""
     readers = defaultdict(list)
     for index, node in enumerate(graph.node):
@@ -28,25 +30,25 @@ def readers_of(graph: onnx.GraphProto) -> defaultdict[str, list[int]]:
     return readers
 
 
-def read_by(node: onnx.NodeProto) -> list[str]:
+def list_reads(node: onnx.NodeProto) -> list[str]:
     """Names of the tensors that an operator reads.  The bodies of If, Loop and Scan can read tensors from outside."""
     names = list(node.input)
     for body in (attribute.g for attribute in node.attribute if attribute.HasField("g")):
         own = {value.name for value in (*body.input, *body.initializer)} | {name for inner in body.node for name in inner.output}
-        used = [*(name for inner in body.node for name in read_by(inner)), *(value.name for value in body.output)]
+        used = [*(name for inner in body.node for name in list_reads(inner)), *(value.name for value in body.output)]
         names += [name for name in used if name not in own]
     return names
 
 
 def drop_unused(graph: onnx.GraphProto) -> None:
     """Remove the constants that no operator reads, because ONNX Runtime warns of them."""
-    read = {name for node in graph.node for name in read_by(node)} | {value.name for value in graph.output}
+    read = {name for node in graph.node for name in list_reads(node)} | {value.name for value in graph.output}
     for index in reversed(range(len(graph.initializer))):
         if graph.initializer[index].name not in read:
             del graph.initializer[index]
 
 
-def channel_axis(shape: Sequence[int]) -> int:
+def find_channel_axis(shape: Sequence[int]) -> int:
     """The axis of the channels: [N, F], tokens [N, T, F], or pictures [N, C, H, W] or [N, H, W, C]."""
     if len(shape) < 4:
         return len(shape) - 1

@@ -17,12 +17,12 @@ import onnx
 import onnxruntime as ort
 from onnx import numpy_helper
 
-from drlctl.runtime.artifacts.examples import random_tensor
+from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.basics import drop_unused
 from drlctl.runtime.models.graph.staged_graph import check_well_formed, has_fixed_shape
-from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, trial_session
+from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_session
 
 BATCH = "batch"
 """Name of the variable dimension."""
@@ -36,7 +36,7 @@ _ACROSS_ROWS = frozenset({
 """Operators whose branch, scale or number of results depends on all rows."""
 
 
-def for_batches(
+def enable_batches(
     segment: onnx.ModelProto, typical: Sequence[TensorSpec], ranks: Mapping[str, int], weights: Weights = NO_WEIGHTS
 ) -> tuple[onnx.ModelProto, str]:
     """(the segment with a variable batch size, ""), or (the unchanged segment, the reason why its rows must run one at a time).
@@ -89,8 +89,8 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
     except onnx.shape_inference.InferenceError as exc:
         raise InvalidConfig(f"the batch axis cannot be opened: {exc}") from exc
     for value, found, shape in zip(model.graph.output, inferred.graph.output, expected, strict=True):
-        if _shape(found) != shape:
-            raise InvalidConfig(f"output {value.name!r} must have shape {shape} for a batch, got {_shape(found)}")
+        if _get_shape(found) != shape:
+            raise InvalidConfig(f"output {value.name!r} must have shape {shape} for a batch, got {_get_shape(found)}")
         value.CopyFrom(found)
     check_well_formed(model)
     return model
@@ -103,14 +103,14 @@ def check_batch_axis(
 
     Floats may differ by 1e-4 of the largest value, and quantised values by one step, because kernels for batches add in another order.
     """
-    session = trial_session(single, weights)
+    session = open_trial_session(single, weights)
     try:
         rows, alone = _run_rows(typical, session, num_rows, ANY_INTEGER)
     except InvalidConfig:  # integers may be indices of a small table
         rows, alone = _run_rows(typical, session, num_rows, ANY_INDEX)
     try:
         together = _run(
-            session if batched is single else trial_session(batched, weights),
+            session if batched is single else open_trial_session(batched, weights),
             [np.concatenate(column) for column in zip(*rows, strict=True)],
         )
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
@@ -145,14 +145,14 @@ def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_ro
 
 def _open(value: onnx.ValueInfoProto) -> list[int | str]:
     """Make the first dimension variable, and return the new shape."""
-    shape = _shape(value)
+    shape = _get_shape(value)
     if not shape or shape[0] != 1:
         raise InvalidConfig(f"tensor {value.name!r} must have a leading batch axis of one, got shape {shape}")
     value.type.tensor_type.shape.dim[0].dim_param = BATCH
-    return _shape(value)
+    return _get_shape(value)
 
 
-def _shape(value: onnx.ValueInfoProto) -> list[int | str]:
+def _get_shape(value: onnx.ValueInfoProto) -> list[int | str]:
     return [extent.dim_param or extent.dim_value for extent in value.type.tensor_type.shape.dim]
 
 
@@ -179,7 +179,7 @@ def _keep_first_axis(model: onnx.ModelProto) -> None:
 def _sample(spec: TensorSpec, rng: np.random.Generator, lowest: int, highest: int) -> np.ndarray:
     dtype = np.dtype(spec.dtype)
     if dtype.kind not in "iu":
-        return random_tensor(spec, rng)
+        return draw_tensor(spec, rng)
     info = np.iinfo(dtype)
     return rng.integers(max(info.min, lowest), min(info.max, highest), size=spec.shape, endpoint=True).astype(dtype)
 

@@ -17,13 +17,13 @@ import msgspec
 import numpy as np
 import onnx
 
-from drlctl.runtime.artifacts.manifest import payload_bytes
+from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.backbone import find_backbone
-from drlctl.runtime.models.graph.basics import shapes_of, values_of
-from drlctl.runtime.models.graph.masks import unbounded_tensors
-from drlctl.runtime.models.graph.staged_graph import tensor_spec
+from drlctl.runtime.models.graph.basics import collect_shapes, collect_values
+from drlctl.runtime.models.graph.masks import find_unbounded_tensors
+from drlctl.runtime.models.graph.staged_graph import read_tensor_spec
 from drlctl.runtime.models.graph.trial import observe
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, MAX_TENSORS
 
@@ -39,7 +39,7 @@ _FREE = frozenset((
 """Operators that only move data."""
 
 
-def node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
+def count_node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
     """FLOPs of one node, 2 per multiply-accumulate; 0 if shapes are unknown.
 
     For operators other than convolutions, matrix products and recurrent layers, it is the number of elements in the largest tensor.
@@ -57,14 +57,14 @@ def node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
         case "ConvTranspose":
             return 2 * math.prod(ins[0]) * math.prod(ins[1][1:])
         case "Gemm" | "MatMul" | "MatMulInteger" | "QLinearMatMul" | "FusedGemm" | "FusedMatMul" | "QGemm" | "MatMulNBits":
-            return 2 * math.prod(outs[0]) * _inner_extent(node, ins)
+            return 2 * math.prod(outs[0]) * _find_inner_extent(node, ins)
         case "LSTM" | "GRU" | "RNN":
             return 2 * math.prod(ins[0][:2]) * (math.prod(ins[1]) + math.prod(ins[2]))
         case _:
             return max((math.prod(shape) for shape in (*ins, *outs) if shape), default=0)
 
 
-def _inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
+def _find_inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
     """The dimension over which a matrix product sums."""
     transposed = any(attribute.name == "transA" and attribute.i for attribute in node.attribute)
     if ins[0]:
@@ -104,30 +104,30 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
     at rising depths, if the tensors at an exit cannot be sent, or if there is no cut.
     """
     backbone = find_backbone(graph)
-    values = values_of(graph)
-    shapes = shapes_of(graph)
+    values = collect_values(graph)
+    shapes = collect_shapes(graph)
     exits = {at: exit for exit, at in enumerate(backbone.branches)}
-    fused = _inside_quantised_layers(graph, backbone.nodes)
+    fused = _find_fused_tensors(graph, backbone.nodes)
     found = []
     flops = 0
     for position in range(backbone.end + 1):
         if position:
-            tensors = backbone.alive(position)
+            tensors = backbone.list_alive(position)
         else:
             tensors = tuple(value.name for value in graph.input)
         required = position == 0 or position in exits
-        specs = _specs(tensors, values, required=required)
+        specs = _find_specs(tensors, values, required=required)
         if specs is not None and (required or (len(specs) <= MAX_CUT_TENSORS and fused.isdisjoint(tensors))):
             leaving = (exits[position],) if position in exits else ()
-            size = payload_bytes(specs)
+            size = count_payload_bytes(specs)
             found.append(CutPoint(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
-        flops += node_flops(backbone.nodes[position], shapes)
+        flops += count_node_flops(backbone.nodes[position], shapes)
     if found[-1].exits or not found[-1].position:
         raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
     return (*found[:-1], msgspec.structs.replace(found[-1], exits=(len(exits),)))
 
 
-def _inside_quantised_layers(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
+def _find_fused_tensors(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
     """Float tensors that ONNX Runtime never computes, because it fuses dequantisation, layer and quantisation."""
     readers = Counter(name for node in graph.node for name in node.input)
     computed = {name for node in nodes for name in node.output}
@@ -144,14 +144,14 @@ def choose_cuts(candidates: Sequence[CutPoint], max_stages: int = MAX_STAGES) ->
     fixed = [candidate for candidate in candidates if candidate.exits or candidate.position in wanted]
     if len(fixed) - 1 > max_stages:
         raise InvalidModel(f"the cuts at the exits make {len(fixed) - 1} stages, at most {max_stages} are allowed; increase max_stages")
-    good = _not_dominated(candidates, fixed)
+    good = _drop_dominated(candidates, fixed)
     chosen = fixed
     while len(chosen) - 1 < max_stages and (best := _fill_widest_gap(chosen, good)) is not None:
         chosen = sorted([*chosen, best], key=lambda candidate: candidate.position)
     return tuple(chosen)
 
 
-def _not_dominated(candidates: Sequence[CutPoint], fixed: Sequence[CutPoint]) -> list[CutPoint]:
+def _drop_dominated(candidates: Sequence[CutPoint], fixed: Sequence[CutPoint]) -> list[CutPoint]:
     """The candidates for which no other one has at most as many bytes and about the same FLOPs.
 
     Among equals the last one is kept.  It is after the activation, which ONNX Runtime fuses with the operator before it.
@@ -179,18 +179,18 @@ def _fill_widest_gap(chosen: Sequence[CutPoint], good: Sequence[CutPoint]) -> Cu
     return None
 
 
-def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, required: bool) -> tuple[TensorSpec, ...] | None:
+def _find_specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, required: bool) -> tuple[TensorSpec, ...] | None:
     """Shapes and dtypes of tensors.  If they cannot be sent, it returns None, or raises InvalidModel if they are `required`."""
     try:
-        specs = tuple(tensor_spec(values.get(name), name) for name in names)
+        specs = tuple(read_tensor_spec(values.get(name), name) for name in names)
         if len(specs) > MAX_TENSORS:
             raise InvalidModel(
                 f"{len(specs)} tensors must be sent at the input or where an exit branches off, but a message can have at most"
                 f" {MAX_TENSORS}; concatenate them, or let the exit branch off elsewhere"
             )
-        if payload_bytes(specs) > MAX_TENSOR_BYTES:
+        if count_payload_bytes(specs) > MAX_TENSOR_BYTES:
             raise InvalidModel(
-                f"{', '.join(names)} must be sent and have {payload_bytes(specs)} bytes, but a message can have at most"
+                f"{', '.join(names)} must be sent and have {count_payload_bytes(specs)} bytes, but a message can have at most"
                 f" {MAX_TENSOR_BYTES}; use a smaller input, or let the exit branch off elsewhere"
             )
         return specs
@@ -206,13 +206,13 @@ def _specs(names: Sequence[str], values: Mapping[str, onnx.ValueInfoProto], *, r
 # An example shows them only if it has padding.  So constants such as minus infinity are also followed through the graph, up to the softmax.
 
 
-def finite_cuts(model: onnx.ModelProto, candidates: Sequence[CutPoint], examples: Sequence[np.ndarray]) -> tuple[CutPoint, ...]:
+def keep_finite_cuts(model: onnx.ModelProto, candidates: Sequence[CutPoint], examples: Sequence[np.ndarray]) -> tuple[CutPoint, ...]:
     """The candidates whose tensors are finite for every input.  `examples`: one array for each input of the model, with inferred shapes.
 
     Raises InvalidModel if the graph does not run, or if tensors at the input or at an exit are not finite for the examples.
     """
     names = sorted({name for candidate in candidates for name in candidate.tensors})
-    infinite = _infinite(model, names, examples)
+    infinite = _find_infinite(model, names, examples)
     required = [candidate for candidate in candidates if candidate.exits or not candidate.position]
     lost = [candidate.position for candidate in required if not infinite.isdisjoint(candidate.tensors)]
     if lost:
@@ -220,11 +220,11 @@ def finite_cuts(model: onnx.ModelProto, candidates: Sequence[CutPoint], examples
             f"an example has NaN or infinity after {lost} operations, where an exit branches off or the last layer begins, but tensors at"
             " these cuts must be finite; let the exit branch off elsewhere"
         )
-    infinite |= unbounded_tensors(model.graph)
+    infinite |= find_unbounded_tensors(model.graph)
     return tuple(candidate for candidate in candidates if candidate in required or infinite.isdisjoint(candidate.tensors))
 
 
-def _infinite(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[np.ndarray]) -> set[str]:
+def _find_infinite(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[np.ndarray]) -> set[str]:
     """The named tensors that have NaN or infinity for the examples."""
     found = set()
     try:

@@ -8,7 +8,7 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from drlctl.runtime.models.graph.basics import read_by
+from drlctl.runtime.models.graph.basics import list_reads
 
 RANDOM = frozenset({"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"})
 """Operators with random results.  Source: ONNX operators, opset 18."""
@@ -27,20 +27,20 @@ _KEEPS_LARGE = frozenset((
 """Operators whose results can have the infinite values of their inputs."""
 
 
-def recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], outputs: Collection[str]) -> set[str]:
+def find_recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], outputs: Collection[str]) -> set[str]:
     """The masks that each segment can compute again, because no layer with weights is needed for them.
 
     They are boolean tensors, products and sums of the graph's inputs with masking constants, and what is computed from these alone.
     `nodes`: all that depend on an input, in their order.  `outputs`: those of the graph, which are never masks.
     """
-    masking = set(_masking_constants(graph))
+    masking = set(_find_masking_constants(graph))
     computed = {value.name for value in graph.input} | {name for node in nodes for name in node.output if name}
     near_input = {value.name for value in graph.input}
     masks = set[str]()
     for node in nodes:
         if node.op_type in _WEIGHTED | RANDOM:
             continue
-        sources = computed.intersection(read_by(node))
+        sources = computed.intersection(list_reads(node))
         results = {name for name in node.output if name}
         if sources <= near_input:
             near_input |= results
@@ -50,9 +50,9 @@ def recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], ou
     return masks
 
 
-def unbounded_tensors(graph: onnx.GraphProto) -> set[str]:
+def find_unbounded_tensors(graph: onnx.GraphProto) -> set[str]:
     """Tensors that can be infinite or NaN for some input, because of a masking constant or because the network tests them for NaN."""
-    found = set(_masking_constants(graph))
+    found = set(_find_masking_constants(graph))
     for node in graph.node:
         if node.op_type in _KEEPS_LARGE and not found.isdisjoint(node.input):
             found.update(node.output)
@@ -64,7 +64,7 @@ def _is_boolean(node: onnx.NodeProto) -> bool:
     return casts or node.op_type in _BOOLEAN
 
 
-def _masking_constants(graph: onnx.GraphProto) -> Iterator[str]:
+def _find_masking_constants(graph: onnx.GraphProto) -> Iterator[str]:
     """Names of the constants with an infinite or very large value."""
     inner = (node for node in graph.node if node.op_type == "Constant")
     constants = [(node.output[0], attribute.t) for node in inner for attribute in node.attribute if attribute.HasField("t")]

@@ -19,7 +19,7 @@ from itertools import zip_longest
 import onnx
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.backbone import dependent_nodes
+from drlctl.runtime.models.graph.backbone import find_dependent_nodes
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 Nodes = Sequence[onnx.NodeProto]
@@ -31,14 +31,14 @@ def stage_like(model: onnx.ModelProto, reference: StagedGraph) -> StagedGraph:
     The model may have a further chain of operators, such as a resize or a narrow layer.
     Raises InvalidModel if operators, connections or outputs differ otherwise.
     """
-    ours = dependent_nodes(reference.model.graph)
-    theirs = dependent_nodes(model.graph)
+    ours = find_dependent_nodes(reference.model.graph)
+    theirs = find_dependent_nodes(model.graph)
     names = _match(reference, model.graph, ours, theirs)
     outputs = [output.name for output in model.graph.output]
     if names is None or [names.get(name) for exit in reference.exit_outputs for name in exit] != outputs:
-        raise InvalidModel(_difference(ours, theirs))
+        raise InvalidModel(_describe_mismatch(ours, theirs))
     smallest = _SmallestTensors(model, theirs, set(names.values()))
-    cuts = [[value.name for value in model.graph.input], *([smallest.near(names[name]) for name in cut] for cut in reference.cuts[1:])]
+    cuts = [[value.name for value in model.graph.input], *([smallest.find_near(names[name]) for name in cut] for cut in reference.cuts[1:])]
     exits = [[names[name] for name in exit] for exit in reference.exit_outputs]
     return StagedGraph(model, cuts, exits, reference.exit_ends)
 
@@ -52,7 +52,7 @@ class _SmallestTensors:
         self._inner = {name: node.input for node in nodes for name in node.output}
         self._matched = matched
 
-    def near(self, tensor: str) -> str:
+    def find_near(self, tensor: str) -> str:
         """The smallest tensor of the chain that ends at `tensor`; `tensor` itself if no chain ends there."""
         chain = [tensor]
         while before := [name for name in self._inner[chain[-1]] if name in self._inner and name not in self._matched]:
@@ -67,11 +67,11 @@ def _match(reference: StagedGraph, other: onnx.GraphProto, ours: Nodes, theirs: 
         return None
     inputs = dict(zip((value.name for value in reference.model.graph.input), (value.name for value in other.input), strict=False))
     starts = range(len(ours)) if num_extra else range(1)
-    found = (_correspondence(dict(inputs), ours, theirs, start, start + num_extra) for start in starts)
+    found = (_match_tensors(dict(inputs), ours, theirs, start, start + num_extra) for start in starts)
     return next((names for names in found if names is not None), None)
 
 
-def _correspondence(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int, stop: int) -> dict[str, str] | None:
+def _match_tensors(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int, stop: int) -> dict[str, str] | None:
     """Extend the tensor mapping `names` to all tensors, with nodes [start, stop) of `theirs` as the extra chain; None on a mismatch."""
     known = set(names.values())
     for index, node in enumerate(ours):
@@ -101,7 +101,7 @@ def _is_chain(nodes: Nodes, fed: str, known: set[str]) -> bool:
     return True
 
 
-def _difference(ours: Nodes, theirs: Nodes) -> str:
+def _describe_mismatch(ours: Nodes, theirs: Nodes) -> str:
     pairs = zip_longest((node.op_type for node in ours), (node.op_type for node in theirs), fillvalue="nothing")
     place, (here, there) = next(((index, pair) for index, pair in enumerate(pairs) if pair[0] != pair[1]), (0, ("", "")))
     if here:

@@ -26,9 +26,9 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.messages import DType
-from drlctl.runtime.models.graph.basics import read_by, shapes_of
-from drlctl.runtime.models.graph.cut_points import node_flops
-from drlctl.runtime.models.graph.trial import FATAL, trial_session
+from drlctl.runtime.models.graph.basics import collect_shapes, list_reads
+from drlctl.runtime.models.graph.cut_points import count_node_flops
+from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
 
 MIN_OPSET = 13
 """Older graphs are converted.  Since opset 13, quantised weights can have a scale for each channel."""
@@ -49,11 +49,11 @@ def read_graph(path: Path) -> onnx.ModelProto:
         raise InvalidModel(f"{path} has ONNX Runtime's own format, which drlctl cannot read; give the ONNX file from which it was made")
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
-        for tensor in filter(external_data_helper.uses_external_data, _tensors(model.graph)):
+        for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model.graph)):
             _read_external(tensor, path)
         if model.ByteSize() > MAX_BYTES:
             raise ValueError(f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed")
-        trial_session(model, optimised=False)
+        open_trial_session(model, optimised=False)
     except Exception as exc:  # exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base
         raise InvalidModel(f"{path} is not an ONNX model that ONNX Runtime can load: {exc}") from exc
     outputs = {value.name: value for value in model.graph.output}  # one that is listed twice is sent once
@@ -64,10 +64,10 @@ def read_graph(path: Path) -> onnx.ModelProto:
 
 def fix_size_input(model: onnx.ModelProto) -> None:
     """Replace a detector's SIZE_INPUT with the fixed size of its pictures, if it has both."""
-    pictures, *further = inputs_of(model)
-    sides = (tensor_type(pictures).shape or ())[2:]
+    pictures, *further = list_inputs(model)
+    sides = (read_tensor_type(pictures).shape or ())[2:]
     if [value.name for value in further] == [SIZE_INPUT] and len(sides) == 2 and all(sides):
-        model.graph.initializer.append(numpy_helper.from_array(np.array([sides[::-1]], tensor_type(further[0]).dtype), SIZE_INPUT))
+        model.graph.initializer.append(numpy_helper.from_array(np.array([sides[::-1]], read_tensor_type(further[0]).dtype), SIZE_INPUT))
         model.graph.input.remove(further[0])
 
 
@@ -77,17 +77,17 @@ def external_files(path: Path) -> set[str]:
         model = onnx.load(path, format="protobuf", load_external_data=False)
     except Exception as exc:  # exceptions of the file system and of protobuf have no common base
         raise InvalidModel(f"{path} is not an ONNX file: {exc}") from exc
-    return {entry.value for tensor in _tensors(model.graph) for entry in tensor.external_data if entry.key == "location"}
+    return {entry.value for tensor in _walk_tensors(model.graph) for entry in tensor.external_data if entry.key == "location"}
 
 
-def _tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
+def _walk_tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
     """The weights and constants of a graph, and of the graphs in its operators."""
     yield from graph.initializer
     for attribute in (attribute for node in graph.node for attribute in node.attribute):
         if attribute.HasField("t"):
             yield attribute.t
         if attribute.HasField("g"):
-            yield from _tensors(attribute.g)
+            yield from _walk_tensors(attribute.g)
 
 
 def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
@@ -107,7 +107,7 @@ def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
 # What a file declares
 
 
-def inputs_of(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
+def list_inputs(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
     """The graph's inputs, without the weights that older files list among them.  Raises InvalidModel if there is none."""
     weights = {tensor.name for tensor in (*model.graph.initializer, *(sparse.values for sparse in model.graph.sparse_initializer))}
     inputs = [value for value in model.graph.input if value.name not in weights]
@@ -116,7 +116,7 @@ def inputs_of(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
     return inputs
 
 
-def tensor_type(value: onnx.ValueInfoProto) -> TensorType:
+def read_tensor_type(value: onnx.ValueInfoProto) -> TensorType:
     """The declared type of an input or output.  Negative lengths are variable.  Raises InvalidModel if messages cannot carry it."""
     kind = value.type.tensor_type
     dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name if kind.elem_type else None
@@ -130,7 +130,7 @@ def tensor_type(value: onnx.ValueInfoProto) -> TensorType:
     return msgspec.convert(fields, TensorType)
 
 
-def last_operators(model: onnx.ModelProto) -> dict[str, str]:
+def find_last_operators(model: onnx.ModelProto) -> dict[str, str]:
     """Name of an output -> the last operator that changes its values; empty if none does."""
     producers = {name: node for node in model.graph.node for name in node.output}
     found = {}
@@ -142,7 +142,7 @@ def last_operators(model: onnx.ModelProto) -> dict[str, str]:
     return found
 
 
-def class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
+def read_class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
     """The names of the classes in a classical model, as converters of scikit-learn and XGBoost write them.  Empty for other models."""
     for node in reversed(model.graph.node):
         for attribute in node.attribute:
@@ -151,28 +151,28 @@ def class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
     return ()
 
 
-def precision(model: onnx.ModelProto) -> str:
+def detect_precision(model: onnx.ModelProto) -> str:
     """How a file stores its weights: "quantised", "float16", or "" for full precision."""
     if any(part in node.op_type for node in model.graph.node for part in ("uantizeLinear", "QLinear", "Integer", "NBits")):
         return "quantised"
-    if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _tensors(model.graph)):
+    if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _walk_tensors(model.graph)):
         return "float16"
     return ""
 
 
-def graph_size(model: onnx.ModelProto) -> tuple[int, int]:
+def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
     """Number of parameters, and FLOPs for one input.  Operators count only if the model has their shapes."""
     graph = model.graph
-    shapes = shapes_of(graph)
-    num_parameters = sum(math.prod(tensor.dims) for tensor in _tensors(graph) if tensor.data_type in _WEIGHTS)
-    return num_parameters, sum(node_flops(node, shapes) for node in graph.node)
+    shapes = collect_shapes(graph)
+    num_parameters = sum(math.prod(tensor.dims) for tensor in _walk_tensors(graph) if tensor.data_type in _WEIGHTS)
+    return num_parameters, sum(count_node_flops(node, shapes) for node in graph.node)
 
 
 # ----------------------------------------------------------------
 # Changes
 
 
-def without_maps(model: onnx.ModelProto) -> onnx.ModelProto:
+def replace_maps(model: onnx.ModelProto) -> onnx.ModelProto:
     """The model, or a copy that returns a tensor [N, C] in place of each list of N maps from class to score, which a ZipMap makes."""
     zipped = {node.output[0] for node in model.graph.node if node.op_type == "ZipMap"}
     if zipped.isdisjoint(value.name for value in model.graph.output):
@@ -197,7 +197,7 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
     Raises the errors of ONNX Runtime.
     """
     model = deepcopy(model)
-    own = inputs_of(model)
+    own = list_inputs(model)
     del model.graph.value_info[:], model.graph.input[:]
     model.graph.input.extend(own)  # weights that are also inputs could be replaced, so nothing that depends on them would be folded
     model.ir_version = max(model.ir_version, MIN_IR_VERSION)
@@ -206,16 +206,16 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
     for value in model.graph.output:
         value.type.tensor_type.ClearField("shape")
     _sort(model.graph)
-    model = _modern(model)
-    if not precision(model):
-        model = _folded(model)
+    model = _upgrade_opset(model)
+    if not detect_precision(model):
+        model = _fold(model)
     _make_activations_unsigned(model.graph)
     for number, node in enumerate(model.graph.node):
         node.name = f"{node.op_type}_{number}"  # names may be missing, and the quantiser needs them
     return model
 
 
-def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.ModelProto:
+def record_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.ModelProto:
     """A copy that notes the type and shape which each tensor has for an example.  Raises the errors of ONNX Runtime.
 
     A run shows them also where ONNX cannot infer them: for operators of other domains, and for shapes that depend on values.
@@ -223,12 +223,12 @@ def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.M
     model = deepcopy(model)
     del model.graph.value_info[:]
     feed = {value.name: tensor for value, tensor in zip(model.graph.input, example, strict=True)}
-    types = _element_types(model) | {value.name: value.type.tensor_type.elem_type for value in model.graph.input}
+    types = _find_element_types(model) | {value.name: value.type.tensor_type.elem_type for value in model.graph.input}
     probe = deepcopy(model)
     del probe.graph.output[:]
     probe.graph.node.extend(helper.make_node("Shape", [name], [f"drlctl_shape_{number}"]) for number, name in enumerate(types))
     probe.graph.output.extend(onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types)))
-    shapes = trial_session(probe, optimised=False).run(None, feed)
+    shapes = open_trial_session(probe, optimised=False).run(None, feed)
     values = {name: helper.make_tensor_value_info(name, types[name], shape.tolist()) for name, shape in zip(types, shapes, strict=True)}
     for value in (*model.graph.input, *model.graph.output):
         value.CopyFrom(values.pop(value.name, value))
@@ -236,12 +236,12 @@ def with_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.M
     return model
 
 
-def _element_types(model: onnx.ModelProto) -> dict[str, int]:
+def _find_element_types(model: onnx.ModelProto) -> dict[str, int]:
     """Name -> ONNX's element type, of each tensor that an operator computes."""
     probe = deepcopy(model)
     del probe.graph.output[:]
     probe.graph.output.extend(onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name)
-    outputs = trial_session(probe, optimised=False).get_outputs()
+    outputs = open_trial_session(probe, optimised=False).get_outputs()
     names = {value.name: value.type.removeprefix("tensor(").removesuffix(")") for value in outputs if value.type.startswith("tensor(")}
     return {name: TensorProto.DataType.Value(kind.upper()) for name, kind in names.items()}
 
@@ -250,7 +250,7 @@ def _sort(graph: onnx.GraphProto) -> None:
     """Put each operator behind those whose results it reads, and keep the order otherwise.  ONNX Runtime accepts any order."""
     producers = {name: index for index, node in enumerate(graph.node) for name in node.output if name}
     sorter = TopologicalSorter(
-        {index: {producers[name] for name in read_by(node) if name in producers} for index, node in enumerate(graph.node)}
+        {index: {producers[name] for name in list_reads(node) if name in producers} for index, node in enumerate(graph.node)}
     )
     sorter.prepare()
     ready: list[int] = []
@@ -265,7 +265,7 @@ def _sort(graph: onnx.GraphProto) -> None:
     graph.node.extend(nodes)
 
 
-def _modern(model: onnx.ModelProto) -> onnx.ModelProto:
+def _upgrade_opset(model: onnx.ModelProto) -> onnx.ModelProto:
     """The model converted to at least MIN_OPSET.  If that fails, it is returned unchanged, and can still be cut."""
     version = next((each.version for each in model.opset_import if each.domain in {"", "ai.onnx"}), MIN_OPSET)
     if version >= MIN_OPSET:
@@ -282,7 +282,7 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
     On x86, ONNX Runtime computes a layer in integers only after this change, which it makes itself if it has both operators
     (`QDQS8ToU8Transformer`).  A cut separates them, so the next layer would run in floats, more slowly and with other rounding.
     """
-    uses = Counter([*(name for node in graph.node for name in read_by(node)), *(value.name for value in graph.output)])
+    uses = Counter([*(name for node in graph.node for name in list_reads(node)), *(value.name for value in graph.output)])
     weights = {tensor.name: tensor for tensor in graph.initializer}
     quantisers = {node.output[0]: node for node in graph.node if node.op_type == "QuantizeLinear"}
     for node in graph.node:
@@ -301,7 +301,7 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
                 graph.initializer.append(weights[each.input[2]])
 
 
-def _folded(model: onnx.ModelProto) -> onnx.ModelProto:
+def _fold(model: onnx.ModelProto) -> onnx.ModelProto:
     options = ort.SessionOptions()
     options.log_severity_level = FATAL
     options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_ENABLE_BASIC

@@ -9,8 +9,8 @@ import numpy as np
 import onnx
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.backbone import exit_outputs, find_backbone
-from drlctl.runtime.models.graph.cut_points import MAX_STAGES, CutPoint, choose_cuts, find_cuts, finite_cuts
+from drlctl.runtime.models.graph.backbone import find_backbone, find_exit_outputs
+from drlctl.runtime.models.graph.cut_points import MAX_STAGES, CutPoint, choose_cuts, find_cuts, keep_finite_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 SCOPES_KEY = "pkg.torch.onnx.name_scopes"
@@ -39,13 +39,13 @@ def find_stages(
     """All possible cuts, and the chosen ones: after the submodules `after`, or automatic.  Arguments and errors as for `stage`."""
     candidates = find_cuts(model.graph)
     if examples:
-        candidates = finite_cuts(model, candidates, examples)
-    return candidates, cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
+        candidates = keep_finite_cuts(model, candidates, examples)
+    return candidates, find_cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
 
 
 def stage_at(model: onnx.ModelProto, cuts: Sequence[CutPoint], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
     """Cut a graph at `cuts`, beginning with the input.  The last exit's head is after the last cut."""
-    outputs = exit_outputs(model.graph)
+    outputs = find_exit_outputs(model.graph)
     ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {len(outputs) - 1: len(cuts) - 1}
     missing = [exit for exit in range(len(outputs)) if exit not in ends]
     if missing:
@@ -53,12 +53,12 @@ def stage_at(model: onnx.ModelProto, cuts: Sequence[CutPoint], declared: Sequenc
     return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))], declared)
 
 
-def cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Sequence[str]) -> tuple[CutPoint, ...]:
+def find_cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Sequence[str]) -> tuple[CutPoint, ...]:
     """The input, and the cut after the last node of each named submodule, such as "features.3".
 
     Raises InvalidModel for an unknown submodule, and for a place that cannot be cut.
     """
-    scopes = [_scopes(node) for node in find_backbone(graph).nodes]
+    scopes = [_read_scopes(node) for node in find_backbone(graph).nodes]
     by_position = {candidate.position: candidate for candidate in candidates}
     cuts = [candidates[0]]
     for name in names:
@@ -75,7 +75,7 @@ def cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Se
     return tuple(cuts)
 
 
-def _scopes(node: onnx.NodeProto) -> list[str]:
+def _read_scopes(node: onnx.NodeProto) -> list[str]:
     """Names of the submodules that contain a node; the last entry is the call of the node itself."""
     text = next((entry.value for entry in node.metadata_props if entry.key == SCOPES_KEY), "[]")
     scopes: list[str] = ast.literal_eval(text)

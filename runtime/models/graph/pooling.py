@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 import onnx
 
-from drlctl.runtime.models.graph.untouched import Untouched, in_onnx_runtime
+from drlctl.runtime.models.graph.untouched import Untouched, wrap_onnx_model
 
 EMBEDDING = "sentence_embedding"
 MASK = "attention_mask"
@@ -72,7 +72,7 @@ def pool_answers(network: Untouched, pooling: Sequence[str], inputs: Sequence[st
     if not pooling:
         return network
     head, index = _make_head(pooling, inputs)
-    pool = in_onnx_runtime(head)
+    pool = wrap_onnx_model(head)
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
         outputs = network(tensors)

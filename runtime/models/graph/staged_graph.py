@@ -17,7 +17,7 @@ from onnx import helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.basics import read_by, values_of
+from drlctl.runtime.models.graph.basics import collect_values, list_reads
 
 IR_VERSION = 10
 """ONNX IR version of the segments.  ONNX Runtime 1.18 and later can load it."""
@@ -47,11 +47,11 @@ class StagedGraph:
         self.exit_ends = tuple(exit_ends)
         self.declared = tuple(declared)
 
-    def with_model(self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]] = ()) -> StagedGraph:
+    def replace_model(self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]] = ()) -> StagedGraph:
         """The same cuts and exits on another model.  `cuts`: the names of that model's tensors at the cuts, if they differ."""
         return StagedGraph(model, cuts or self.cuts, self.exit_outputs, self.exit_ends, self.declared)
 
-    def without(self, dropped: Collection[int]) -> StagedGraph:
+    def drop_cuts(self, dropped: Collection[int]) -> StagedGraph:
         """This graph without some of the cuts 1..S.  Raises InvalidModel if an exit needs one, or if none would remain."""
         kept = [cut for cut in range(self.num_stages + 1) if cut not in dropped]
         early = self.exit_ends[:-1]
@@ -64,7 +64,7 @@ class StagedGraph:
     def is_varying(self) -> bool:
         """Whether the shape of a tensor at a cut or of an output can depend on the input."""
         names = (name for tensors in (*self.cuts, *self.exit_outputs) for name in tensors)
-        return not all(has_fixed_shape(self._allowed(name)) for name in names)
+        return not all(has_fixed_shape(self._infer_allowed(name)) for name in names)
 
     @property
     def num_stages(self) -> int:
@@ -84,15 +84,15 @@ class StagedGraph:
         """Name of a tensor -> its number of axes."""
         return {name: len(value.type.tensor_type.shape.dim) for name, value in self._values.items()}
 
-    def specs(self, cut: int) -> tuple[TensorSpec, ...]:
+    def get_specs(self, cut: int) -> tuple[TensorSpec, ...]:
         """Shape and dtype of each tensor of a cut."""
-        return tuple(tensor_spec(self._values.get(name), name) for name in self.cuts[cut])
+        return tuple(read_tensor_spec(self._values.get(name), name) for name in self.cuts[cut])
 
-    def output_specs(self) -> tuple[tuple[TensorSpec, ...], ...]:
+    def get_output_specs(self) -> tuple[tuple[TensorSpec, ...], ...]:
         """Shape and dtype of the tensors of each exit's answer."""
-        return tuple(tuple(tensor_spec(self._values.get(name), name) for name in outputs) for outputs in self.exit_outputs)
+        return tuple(tuple(read_tensor_spec(self._values.get(name), name) for name in outputs) for outputs in self.exit_outputs)
 
-    def segments(self) -> list[tuple[int, int, int | None]]:
+    def list_segments(self) -> list[tuple[int, int, int | None]]:
         """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e] with the head of exit e."""
         bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, self.num_stages + 1) for i in range(j)]
         return bodies + [(i, end, exit) for exit, end in enumerate(self.exit_ends) for i in range(end + 1)]
@@ -101,10 +101,10 @@ class StagedGraph:
         """Extract stages [start, stop) and the head of `exit`, if there is one, as a model."""
         inputs = self.cuts[start]
         outputs = self.cuts[stop] if exit is None else self.exit_outputs[exit]
-        nodes, weights = self._needed(inputs, outputs)
+        nodes, weights = self._find_needed(inputs, outputs)
         return self._assemble(inputs, outputs, nodes, weights)
 
-    def _needed(self, inputs: Sequence[str], outputs: Sequence[str]) -> tuple[set[int], set[str]]:
+    def _find_needed(self, inputs: Sequence[str], outputs: Sequence[str]) -> tuple[set[int], set[str]]:
         """Indices of the nodes and names of the weights between `inputs` and `outputs`."""
         nodes: set[int] = set()
         weights: set[str] = set()
@@ -119,7 +119,7 @@ class StagedGraph:
                 weights.add(name)
             elif name in self._producers:
                 nodes.add(self._producers[name])
-                stack.extend(read_by(self.model.graph.node[self._producers[name]]))
+                stack.extend(list_reads(self.model.graph.node[self._producers[name]]))
             else:
                 raise InvalidModel(f"cut {list(inputs)} does not separate {list(outputs)} from the graph's input {name!r}")
         return nodes, weights
@@ -128,7 +128,7 @@ class StagedGraph:
         body = [node for index, node in enumerate(self.model.graph.node) if index in nodes]
         out_values = []
         for name in outputs:
-            value = deepcopy(self._allowed(name))
+            value = deepcopy(self._infer_allowed(name))
             if name in inputs:  # a skip connection past this segment; ONNX needs a node between input and output
                 value.name = f"{name}_passed"
                 body.append(helper.make_node("Identity", [name], [value.name]))
@@ -136,7 +136,7 @@ class StagedGraph:
         graph = helper.make_graph(
             body,
             "segment",
-            [self._allowed(name) for name in inputs],
+            [self._infer_allowed(name) for name in inputs],
             out_values,
             initializer=[weight for name, weight in self._weights.items() if name in weights],
         )
@@ -146,7 +146,7 @@ class StagedGraph:
         check_well_formed(model)
         return model
 
-    def _allowed(self, name: str) -> onnx.ValueInfoProto:
+    def _infer_allowed(self, name: str) -> onnx.ValueInfoProto:
         """The type of a tensor for all requests.  Lengths that ONNX cannot infer are variable."""
         typical = self._values[name]
         if not self.declared:
@@ -173,7 +173,7 @@ class StagedGraph:
         model = deepcopy(self.model)
         del model.graph.value_info[:], model.graph.input[:], model.graph.output[:]
         model.graph.input.extend(self.declared)
-        return values_of(onnx.shape_inference.infer_shapes(model, data_prop=True).graph)
+        return collect_values(onnx.shape_inference.infer_shapes(model, data_prop=True).graph)
 
     @cached_property
     def _producers(self) -> dict[str, int]:
@@ -185,7 +185,7 @@ class StagedGraph:
 
     @cached_property
     def _values(self) -> dict[str, onnx.ValueInfoProto]:
-        return values_of(self.model.graph)
+        return collect_values(self.model.graph)
 
 
 def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
@@ -214,7 +214,7 @@ def check_well_formed(model: onnx.ModelProto) -> None:
     onnx.checker.check_model(checked)
 
 
-def tensor_spec(value: onnx.ValueInfoProto | None, name: str) -> TensorSpec:
+def read_tensor_spec(value: onnx.ValueInfoProto | None, name: str) -> TensorSpec:
     """Shape and dtype of a typed ONNX value.  Raises InvalidModel if the shape is not fixed, or if nodes cannot send the dtype."""
     if value is None or not value.type.tensor_type.HasField("shape"):
         raise InvalidModel(f"tensor {name!r} has no known shape")

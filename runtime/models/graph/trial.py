@@ -13,7 +13,7 @@ import onnx
 import onnxruntime as ort
 from onnx import helper
 
-from drlctl.runtime.models.graph.basics import values_of
+from drlctl.runtime.models.graph.basics import collect_values
 
 Inputs = Sequence[np.ndarray]
 """All inputs of one request, with a batch of one."""
@@ -26,7 +26,7 @@ FATAL = 4
 """Highest severity of ONNX Runtime's log messages."""
 
 
-def trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True) -> ort.InferenceSession:
+def open_trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True) -> ort.InferenceSession:
     """A session with one thread that logs no errors, because the caller handles them.
 
     Raises ONNX Runtime's own exceptions, whose only common base is Exception.
@@ -51,15 +51,15 @@ MAX_GROUP_BYTES = 2**27
 def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]) -> Iterator[dict[str, np.ndarray]]:
     """The values of the named tensors of a graph with inferred shapes, a group of tensors for one example at a time.
 
-    Errors as for `trial_session`.
+    Errors as for `open_trial_session`.
     """
-    known = values_of(model.graph)
+    known = collect_values(model.graph)
     inputs = [value.name for value in model.graph.input]
-    for group in _groups([known[name] for name in names if name not in inputs]):
+    for group in _split_groups([known[name] for name in names if name not in inputs]):
         opened = deepcopy(model)
         del opened.graph.output[:]
         opened.graph.output.extend(group)
-        session = trial_session(opened)
+        session = open_trial_session(opened)
         wanted = [value.name for value in group]
         for example in examples:
             yield dict(zip(wanted, session.run(wanted, dict(zip(inputs, example, strict=True))), strict=True))
@@ -67,7 +67,7 @@ def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inp
         yield {name: value for name, value in zip(inputs, example, strict=True) if name in names}
 
 
-def _groups(values: Sequence[onnx.ValueInfoProto]) -> Iterator[list[onnx.ValueInfoProto]]:
+def _split_groups(values: Sequence[onnx.ValueInfoProto]) -> Iterator[list[onnx.ValueInfoProto]]:
     """Consecutive tensors with at most MAX_GROUP_BYTES together, or a single one."""
     group: list[onnx.ValueInfoProto] = []
     size = 0

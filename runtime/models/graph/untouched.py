@@ -10,21 +10,21 @@ import onnx
 
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.trial import trial_session
+from drlctl.runtime.models.graph.trial import open_trial_session
 
 Untouched = Callable[[Sequence[np.ndarray]], dict[str, np.ndarray]]
 """The model's own inputs -> its outputs by name, as messages carry them.  Raises InvalidModel if the model fails."""
 
 
-def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
+def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
     """Wrap an ONNX model as a function that runs it with ONNX Runtime's default optimisations.  Raises InvalidModel if it does not load."""
     try:
-        session = trial_session(model)
+        session = open_trial_session(model)
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidModel(f"ONNX Runtime cannot load the model: {exc}") from exc
     inputs = [value.name for value in session.get_inputs()]
     outputs = [value.name for value in session.get_outputs()]
-    classes = {node.output[0]: _keys(node) for node in model.graph.node if node.op_type == "ZipMap"}
+    classes = {node.output[0]: _read_keys(node) for node in model.graph.node if node.op_type == "ZipMap"}
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
         try:
@@ -36,15 +36,15 @@ def in_onnx_runtime(model: onnx.ModelProto) -> Untouched:
                 f"ONNX Runtime does not run the model on {shapes}: {exc}; give real inputs with --example FILE.npz, in arrays whose"
                 " first axis counts the examples"
             ) from exc
-        return {name: _table(value, classes[name]) if name in classes else to_message(value) for name, value in found.items()}
+        return {name: _stack_maps(value, classes[name]) if name in classes else to_message(value) for name, value in found.items()}
 
     return run
 
 
-def _keys(zip_map: onnx.NodeProto) -> list[Any]:
+def _read_keys(zip_map: onnx.NodeProto) -> list[Any]:
     return [key for attribute in zip_map.attribute for key in (*attribute.ints, *(name.decode() for name in attribute.strings))]
 
 
-def _table(maps: Sequence[dict[Any, float]], keys: Sequence[Any]) -> np.ndarray:
+def _stack_maps(maps: Sequence[dict[Any, float]], keys: Sequence[Any]) -> np.ndarray:
     """The N maps of a ZipMap as float32 [N, C]."""
     return np.array([[scores[key] for key in keys] for scores in maps], dtype=np.float32)

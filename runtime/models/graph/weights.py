@@ -29,16 +29,16 @@ def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarra
         array = numpy_helper.to_array(tensor)
         if array.nbytes >= MIN_DETACHED_BYTES and array.dtype.name in _DTYPES:
             arrays[tensor.name] = array
-            tensor.CopyFrom(_reference(tensor))
-    return graph.with_model(model), arrays
+            tensor.CopyFrom(_make_reference(tensor))
+    return graph.replace_model(model), arrays
 
 
-def detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:
+def list_detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:
     """Names of a segment's external weights."""
     return tuple(tensor.name for tensor in segment.graph.initializer if tensor.data_location == onnx.TensorProto.EXTERNAL)
 
 
-def _reference(tensor: onnx.TensorProto) -> onnx.TensorProto:
+def _make_reference(tensor: onnx.TensorProto) -> onnx.TensorProto:
     """A reference with a tensor's name, type and shape.  ONNX requires a location, but it is never opened."""
     reference = onnx.TensorProto(name=tensor.name, data_type=tensor.data_type, dims=tensor.dims)
     reference.data_location = onnx.TensorProto.EXTERNAL

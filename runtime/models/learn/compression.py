@@ -20,7 +20,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.narrowing import add_narrow_layer
 from drlctl.runtime.models.learn.pruning import prune
-from drlctl.runtime.models.learn.train import Progress, Teacher, seeded, train_network
+from drlctl.runtime.models.learn.train import Progress, Teacher, train_network, use_seed
 from drlctl.runtime.models.networks.pixels import LowResolution
 from drlctl.runtime.pictures import is_picture
 from drlctl.runtime.transport.codecs.payload import pack, unpack
@@ -83,9 +83,9 @@ def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
             f"a robust variant needs pictures, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}"
         )
     network = copy.deepcopy(trained.network)
-    with seeded(trained.fit.seed):
+    with use_seed(trained.fit.seed):
         train_network(
-            network, trained.train, _fine_tuning(trained.fit), exit_weights=trained.exit_weights, distort=recompress, progress=progress
+            network, trained.train, _make_tuning_spec(trained.fit), exit_weights=trained.exit_weights, distort=recompress, progress=progress
         )
     return network
 
@@ -118,7 +118,7 @@ def slim(trained: TrainedNetwork, progress: Progress | None = None, *, flops_sha
     """
     target = flops_share * count_flops(trained.network, trained.example)
     for step in range(WIDTH_STEPS - 1, 0, -1):
-        with seeded(trained.fit.seed):
+        with use_seed(trained.fit.seed):
             network = trained.factory(step / WIDTH_STEPS)
         if count_flops(network, trained.example) <= target:
             _teach(network, trained, trained.fit, progress)
@@ -131,15 +131,15 @@ FORMS: dict[str, Callable[..., nn.Module]] = {"robust": robust, "narrow": narrow
 
 def _fine_tune(network: nn.Module, trained: TrainedNetwork, progress: Progress | None) -> None:
     network.requires_grad_(True)  # frozen layers too, because their inputs or widths have changed
-    _teach(network, trained, _fine_tuning(trained.fit), progress)
+    _teach(network, trained, _make_tuning_spec(trained.fit), progress)
 
 
-def _fine_tuning(fit: FitSpec) -> FitSpec:
+def _make_tuning_spec(fit: FitSpec) -> FitSpec:
     epochs = max(1, round(fit.epochs * FINE_TUNING_SHARE))
     return msgspec.structs.replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
 
 
 def _teach(network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None) -> None:
     teacher = Teacher(network=trained.network)
-    with seeded(spec.seed):
+    with use_seed(spec.seed):
         train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=teacher, progress=progress)

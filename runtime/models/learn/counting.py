@@ -27,27 +27,27 @@ def count_flops(network: nn.Module, example: torch.Tensor | Sequence[torch.Tenso
     training = network.training
     network.eval()
     try:
-        with torch.no_grad(), flop_counter() as counter:
+        with torch.no_grad(), make_flop_counter() as counter:
             network(*([example] if isinstance(example, torch.Tensor) else example))
     finally:
         network.train(training)
     return int(counter.get_total_flops())
 
 
-def flop_counter(*, batch_norm: bool = True) -> FlopCounterMode:
+def make_flop_counter(*, batch_norm: bool = True) -> FlopCounterMode:
     """A context manager that counts the FLOPs of the code inside it."""
-    mapping: dict[Any, Any] = {torch.ops.aten.mkldnn_rnn_layer: _lstm_flops}
+    mapping: dict[Any, Any] = {torch.ops.aten.mkldnn_rnn_layer: _count_lstm_flops}
     if batch_norm:
         names = ("native_batch_norm", "_native_batch_norm_legit_no_training")
-        mapping |= {getattr(torch.ops.aten, name): _batch_norm_flops for name in names}
+        mapping |= {getattr(torch.ops.aten, name): _count_batch_norm_flops for name in names}
     return FlopCounterMode(display=False, custom_mapping=mapping)
 
 
-def _batch_norm_flops(values: Shape, *others: Any, **more: Any) -> int:
+def _count_batch_norm_flops(values: Shape, *others: Any, **more: Any) -> int:
     return 2 * torch.Size(values).numel()
 
 
-def _lstm_flops(inputs: Shape, input_weights: Shape, hidden_weights: Shape, *others: Any, **more: Any) -> int:
+def _count_lstm_flops(inputs: Shape, input_weights: Shape, hidden_weights: Shape, *others: Any, **more: Any) -> int:
     """FLOPs for inputs [T, N, I] and weights [4H, I] and [4H, H]: both products for each step of each sequence."""
     steps = inputs[0] * inputs[1]
     return 2 * steps * (torch.Size(input_weights).numel() + torch.Size(hidden_weights).numel())

@@ -23,7 +23,7 @@ from torch import fx, nn
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.graph.cut_points import spread
-from drlctl.runtime.models.learn.counting import flop_counter
+from drlctl.runtime.models.learn.counting import make_flop_counter
 from drlctl.runtime.models.learn.export import trace
 from drlctl.runtime.models.learn.transfer import mark_new
 
@@ -61,7 +61,7 @@ def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 
     """
     traced, run = _trace(module, example)
     nodes = {node.name: node for node in traced.graph.nodes}
-    places = _places(traced.graph, run)
+    places = _list_places(traced.graph, run)
     chosen = [places[index] for index in spread([place.compute_fraction for place in places], count)]
     logits = []
     with torch.random.fork_rng(devices=[]):
@@ -79,7 +79,7 @@ def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 
 def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:
     """The places where `add_exits` can add an exit, in order.  Raises InvalidConfig like `add_exits`."""
     traced, run = _trace(module, example)
-    return _places(traced.graph, run)
+    return _list_places(traced.graph, run)
 
 
 class _Run(fx.Interpreter):
@@ -93,7 +93,7 @@ class _Run(fx.Interpreter):
 
     def run_node(self, n: fx.Node) -> Any:
         """Run one operator.  Weights are not recorded as tensors."""
-        with flop_counter(batch_norm=False) as counter:
+        with make_flop_counter(batch_norm=False) as counter:
             result = super().run_node(n)
         self.flops[n] = counter.get_total_flops()
         if isinstance(result, torch.Tensor) and n.op not in {"get_attr", "output"}:
@@ -115,7 +115,7 @@ def _trace(module: nn.Module, example: torch.Tensor) -> tuple[fx.GraphModule, _R
     return traced, run
 
 
-def _places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
+def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
     nodes = list(graph.nodes)
     order = {node: index for index, node in enumerate(nodes)}
     last_use = {node: max((order[user] for user in node.users), default=-1) for node in run.tensors}

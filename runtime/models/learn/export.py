@@ -101,7 +101,7 @@ def export_graph(
         shapes = (tuple(dict.fromkeys(range(tensor.ndim)[:2], torch.export.Dim.AUTO) for tensor in inputs),)
         exported = _ListedAnswer(network).eval()
     try:
-        with _quiet(), sdpa_kernel(SDPBackend.MATH):  # others lay out masked attention differently than the exported operators
+        with _mute_exporter(), sdpa_kernel(SDPBackend.MATH):  # others lay out masked attention differently than the exported operators
             program = torch.onnx.export(
                 exported,
                 inputs,
@@ -116,7 +116,7 @@ def export_graph(
         model = onnx.shape_inference.infer_shapes(program.model_proto, strict_mode=True)
     except (torch.onnx.OnnxExporterError, onnx.shape_inference.InferenceError) as exc:
         raise InvalidModel(
-            f"{type(network).__name__} cannot be exported to ONNX: {_reason(exc)}; "
+            f"{type(network).__name__} cannot be exported to ONNX: {_describe_cause(exc)}; "
             "torch.export must be able to trace its forward method, which must have no branches or loops that depend on values"
         ) from exc
     if names is not None and len(names) > 1:
@@ -136,14 +136,14 @@ def check_outputs(network: nn.Module, example: Example) -> Any:
             advice = "; a network with several inputs needs all, like --input 1x8,mask=1x8"
         else:
             advice = ""
-        failure = f"{type(exc).__name__}: {_first_line(exc)}{advice}"
+        failure = f"{type(exc).__name__}: {_get_first_line(exc)}{advice}"
         raise InvalidModel(f"{type(network).__name__} fails on an input of {shapes}: {failure}") from exc
     if not name_tensors(answer):
         raise InvalidModel(f"{type(network).__name__} must return tensors, got {type(answer).__name__} without any")
     return answer
 
 
-def in_pytorch(network: nn.Module) -> Untouched:
+def wrap_torch_module(network: nn.Module) -> Untouched:
     """Wrap a PyTorch module as a function from numpy inputs to named numpy outputs.  The module is switched to evaluation mode."""
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
@@ -154,19 +154,19 @@ def in_pytorch(network: nn.Module) -> Untouched:
     return run
 
 
-def _reason(exc: BaseException) -> str:
+def _describe_cause(exc: BaseException) -> str:
     """The first line of the original error, without the long texts that torch's exporter adds."""
     while exc.__cause__ is not None:
         exc = exc.__cause__
-    return f"{type(exc).__name__}: {_first_line(exc)}"
+    return f"{type(exc).__name__}: {_get_first_line(exc)}"
 
 
-def _first_line(exc: BaseException) -> str:
+def _get_first_line(exc: BaseException) -> str:
     return next((line.strip() for line in str(exc).splitlines() if line.strip()), "no message")
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _mute_exporter() -> Iterator[None]:
     """Suppress warnings of torch 2.13's exporter about missing torchvision, constants that stay, a deprecated name, and LSTM weights."""
     logs = [logging.getLogger(name) for name in ("torch.onnx._internal.exporter._registration", "onnxscript.optimizer._constant_folding")]
     levels = [log.level for log in logs]
@@ -221,7 +221,7 @@ def trace(module: nn.Module) -> fx.GraphModule:
             each.training = mode
     nodes = list(evaluation.graph.nodes)
     others = list(training.graph.nodes)
-    found = [_difference(node, other) for node, other in zip(nodes, others, strict=False)]
+    found = [_compare_nodes(node, other) for node, other in zip(nodes, others, strict=False)]
     if len(nodes) != len(others) or None in found:
         raise Untraceable(
             f"{name} has other operations in training than in evaluation, but to add exits its forward method must not branch on"
@@ -232,7 +232,7 @@ def trace(module: nn.Module) -> fx.GraphModule:
     return evaluation
 
 
-def _difference(node: fx.Node, other: fx.Node) -> list[int | str] | None:
+def _compare_nodes(node: fx.Node, other: fx.Node) -> list[int | str] | None:
     """Arguments, by position or name, that are False in evaluation and True in training; None if the nodes differ otherwise."""
     if (node.op, node.target, len(node.args), list(node.kwargs)) != (other.op, other.target, len(other.args), list(other.kwargs)):
         return None

@@ -13,8 +13,8 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork
 from drlctl.runtime.models.learn.pruning import check_prunable
-from drlctl.runtime.models.learn.trained_network import trainable_network, trained_network
-from drlctl.runtime.models.networks.factories import taken_arguments
+from drlctl.runtime.models.learn.trained_network import load_or_train_network, make_trainable_network
+from drlctl.runtime.models.networks.factories import filter_arguments
 from drlctl.runtime.models.spec.variant_names import DENSE, FORM_NAMES, parse_variant
 from drlctl.runtime.progress import Progress
 
@@ -35,8 +35,8 @@ def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path:
     def report(phase: str, number: int, done: float) -> None:
         progress(phase, (number + done) / (1 + len(wanted)))
 
-    network = trained_network(spec, num_classes, train, weights_path, partial(report, "training", 0))
-    make = partial(trainable_network, spec, num_classes, example)
+    network = load_or_train_network(spec, num_classes, train, weights_path, partial(report, "training", 0))
+    make = partial(make_trainable_network, spec, num_classes, example)
     trained = TrainedNetwork(network=network, factory=make, train=train, fit=spec.fit, exit_weights=spec.exit_weights or None)
     networks = {DENSE: network}
     for number, form in enumerate(wanted, start=1):
@@ -49,7 +49,7 @@ def check_forms(spec: ModelSpec, untrained: nn.Module, example: torch.Tensor) ->
     """Raise InvalidConfig if the specification lists a variant that cannot be derived from the network.  The network may be untrained."""
     wanted = {parse_variant(variant).form for variant in spec.variants}
     assert spec.factory is not None
-    if "slim" in wanted and not taken_arguments(spec.factory, {"width": 1.0}):
+    if "slim" in wanted and not filter_arguments(spec.factory, {"width": 1.0}):
         raise InvalidConfig(f"a slim variant needs a factory with a parameter `width`, which {spec.factory} lacks; use pruned instead")
     if "pruned" in wanted:
         check_prunable(untrained, example)

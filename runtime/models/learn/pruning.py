@@ -68,7 +68,7 @@ def remove_channels(network: nn.Module, example: torch.Tensor, *, ratio: float, 
     logits = smaller(example)
     try:
         with torch.enable_grad():
-            _pruner(smaller, example, ratio, importance, round_to, logits[-1].shape[1]).step()
+            _make_pruner(smaller, example, ratio, importance, round_to, logits[-1].shape[1]).step()
         shapes = [branch.shape for branch in smaller(example)]
     except (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as exc:
         raise InvalidConfig(f"{type(network).__name__} cannot be pruned: {type(exc).__name__}: {exc}; use a narrower one instead") from exc
@@ -78,7 +78,7 @@ def remove_channels(network: nn.Module, example: torch.Tensor, *, ratio: float, 
     return smaller
 
 
-def _pruner(
+def _make_pruner(
     network: nn.Module, example: torch.Tensor, ratio: float, importance: Importance, round_to: int, num_classes: int
 ) -> torch_pruning.pruner.BasePruner:
     is_global = importance == "batch_norm"
@@ -89,12 +89,12 @@ def _pruner(
         global_pruning=is_global,
         pruning_ratio=ratio,
         max_pruning_ratio=MAX_LAYER_RATIO,
-        ignored_layers=_classifiers(network, num_classes),
+        ignored_layers=_find_classifiers(network, num_classes),
         round_to=round_to,
     )
 
 
-def _classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:
+def _find_classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:
     """Layers that are not pruned: convolutions with `num_classes` outputs, and linear layers with at most that many."""
     linear = [module for module in network.modules() if isinstance(module, nn.Linear) and module.out_features <= num_classes]
     convolutions = [module for module in network.modules() if isinstance(module, nn.Conv2d) and module.out_channels == num_classes]

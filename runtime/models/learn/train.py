@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.learn.transfer import parameter_groups, split_frozen
+from drlctl.runtime.models.learn.transfer import group_parameters, split_frozen
 from drlctl.runtime.models.networks.pixels import WHITE
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def train_network(
 ) -> None:
     """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
 
-    It draws from torch's random generator, so call it inside `seeded`.  On CPUs, it is faster in the channels-last memory format.
+    It draws from torch's random generator, so call it inside `use_seed`.  On CPUs, it is faster in the channels-last memory format.
     `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the pictures of each batch after the augmentation.
     `progress`: called with the completed share after each batch.
     Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
@@ -79,13 +79,13 @@ def train_network(
     num_batches = len(labels) // spec.batch_size
     if num_batches < 1:
         raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
-    height, width = _training_size(whole, images) if spec.photographs else images.shape[2:]
+    height, width = _choose_training_size(whole, images) if spec.photographs else images.shape[2:]
     if spec.photographs:
-        change = partial(_random_parts, size=(height, width))
+        change = partial(_crop_randomly, size=(height, width))
     else:
-        change = partial(_shifted, limit=spec.max_shift_pixels)
+        change = partial(_shift, limit=spec.max_shift_pixels)
     frozen, network = split_frozen(whole, images[:1, :, :height, :width])
-    groups = parameter_groups(network, spec.learning_rate, spec.new_layers_factor)
+    groups = group_parameters(network, spec.learning_rate, spec.new_layers_factor)
     optimiser = torch.optim.AdamW(groups)
     num_steps = spec.epochs * num_batches
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps)
@@ -96,10 +96,10 @@ def train_network(
 
     set_training_mode(network)
     order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
-    jobs = ((index, _mirrored(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
-    for step, (index, (batch, features)) in enumerate(_ahead(prepare, jobs), start=1):
+    jobs = ((index, _mirror(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
+    for step, (index, (batch, features)) in enumerate(_prefetch(prepare, jobs), start=1):
         optimiser.zero_grad()
-        loss = objective(network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features)
+        loss = compute_loss(network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features)
         torch.autograd.backward(loss)
         optimiser.step()
         schedule.step()
@@ -108,7 +108,7 @@ def train_network(
     whole.eval()
 
 
-def objective(
+def compute_loss(
     network: Callable[..., Any],
     batch: torch.Tensor,
     labels: torch.Tensor,
@@ -123,8 +123,8 @@ def objective(
     it takes as further arguments.  Raises InvalidConfig unless there is one weight per exit.
     """
     output = network(batch, *features)
-    losses = _losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
-    return losses @ _weights(exit_weights, len(losses)).to(losses.device)
+    losses = _compute_losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
+    return losses @ _make_weights(exit_weights, len(losses)).to(losses.device)
 
 
 def set_training_mode(network: nn.Module) -> None:
@@ -137,7 +137,7 @@ def set_training_mode(network: nn.Module) -> None:
 
 
 @contextmanager
-def one_thread() -> Iterator[None]:
+def use_one_thread() -> Iterator[None]:
     """Limit torch to one thread.  On two cores, two processes with two threads each would be five times slower."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -147,7 +147,7 @@ def one_thread() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
+def _prefetch(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
     """Yield (key, prepared batch) for each (key, batch).  Another thread prepares the next batch while the caller uses the current one."""
     with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as helper:
         waiting: tuple[torch.Tensor, Future[T]] | None = None
@@ -160,7 +160,7 @@ def _ahead(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tens
             yield waiting[0], waiting[1].result()
 
 
-def _training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
+def _choose_training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
     """Height and width at which photographs [N, C, H, W] are trained: scaled by TRAINING_SIDE, unless the network needs the full size."""
     height, width = (round(side * TRAINING_SIDE) for side in images.shape[2:])
     try:
@@ -171,7 +171,7 @@ def _training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
     return height, width
 
 
-def _losses(
+def _compute_losses(
     logits: list[torch.Tensor], batch: torch.Tensor, labels: torch.Tensor, teacher: Teacher | None, label_smoothing: float
 ) -> torch.Tensor:
     """Loss of each exit, [E]."""
@@ -189,7 +189,7 @@ def _losses(
     return (1 - teacher.share) * losses + teacher.share * teacher.temperature**2 * distillation
 
 
-def _weights(exit_weights: Sequence[float] | None, num_exits: int) -> torch.Tensor:
+def _make_weights(exit_weights: Sequence[float] | None, num_exits: int) -> torch.Tensor:
     if exit_weights is None or num_exits == 1:
         return torch.ones(num_exits)
     weights = torch.tensor(exit_weights, dtype=torch.float32)
@@ -198,7 +198,7 @@ def _weights(exit_weights: Sequence[float] | None, num_exits: int) -> torch.Tens
     return weights
 
 
-def _shifted(images: torch.Tensor, limit: int) -> torch.Tensor:
+def _shift(images: torch.Tensor, limit: int) -> torch.Tensor:
     """Shift each picture [N, C, H, W] by a random offset of up to `limit` pixels."""
     height, width = images.shape[2:]
     padded = functional.pad(images, (limit, limit, limit, limit))
@@ -206,13 +206,13 @@ def _shifted(images: torch.Tensor, limit: int) -> torch.Tensor:
     return torch.stack([picture[:, y : y + height, x : x + width] for picture, (y, x) in zip(padded, offsets, strict=True)])
 
 
-def _mirrored(images: torch.Tensor) -> torch.Tensor:
+def _mirror(images: torch.Tensor) -> torch.Tensor:
     """Mirror half of the pictures [N, C, H, W], chosen at random."""
     chosen = torch.rand(len(images)) < 0.5
     return torch.where(chosen[:, None, None, None], images.flip(3), images)
 
 
-def _random_parts(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
+def _crop_randomly(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
     """A random part of each picture uint8 [N, C, H, W], resized to `size`, with random brightness and contrast."""
     parts = []
     for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):
@@ -228,8 +228,8 @@ def _random_parts(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
+def use_seed(seed: int) -> Iterator[None]:
     """Seed torch's random generator and use one thread.  Both are restored afterwards."""
-    with one_thread(), torch.random.fork_rng(devices=[]):
+    with use_one_thread(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         yield

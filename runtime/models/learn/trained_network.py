@@ -18,11 +18,11 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Example, KeywordInputs, Untraceable, check_outputs, name_tensors
-from drlctl.runtime.models.learn.train import seeded, train_network
-from drlctl.runtime.models.learn.transfer import freeze_start, only_new_layers, replace_head, resize_heads
+from drlctl.runtime.models.learn.train import train_network, use_seed
+from drlctl.runtime.models.learn.transfer import freeze_old_layers, freeze_start, replace_head, resize_heads
 from drlctl.runtime.models.networks.factories import call_factory, make_network
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
-from drlctl.runtime.models.networks.state_dicts import with_names_of
+from drlctl.runtime.models.networks.state_dicts import match_state_names
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -45,42 +45,44 @@ class ListedLogits(nn.Module):
         return list(name_tensors(answer).values())
 
 
-def untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:
-    """The untrained network.  `num_classes`: 0 without a data set, or if it is unknown.  Errors as for `trainable_network`."""
+def make_untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:
+    """The untrained network.  `num_classes`: 0 without a data set, or if it is unknown.  Errors as for `make_trainable_network`."""
     tensors = [torch.tensor(each) for each in inputs]
     example = tensors if len(tensors) > 1 else tensors[0]
     if spec.has_labels and not spec.is_untouched and num_classes and isinstance(example, torch.Tensor):
-        with seeded(spec.fit.seed):
-            return trainable_network(spec, num_classes, example)
+        with use_seed(spec.fit.seed):
+            return make_trainable_network(spec, num_classes, example)
     if spec.is_untouched:
-        network = own_network(spec)
+        network = make_own_network(spec)
     else:
-        network = _with_exits(spec, own_network(spec), example)
+        network = _attach_exits(spec, make_own_network(spec), example)
     check_outputs(network.eval(), example)
     return network
 
 
-def own_network(spec: ModelSpec) -> nn.Module:
+def make_own_network(spec: ModelSpec) -> nn.Module:
     """The factory's network with the specification's weights.  It takes all inputs by position.  Raises InvalidModel."""
     assert spec.factory is not None
-    network = _with_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
+    network = _load_weights(spec, make_network(spec.factory, spec.arguments, spec.fit.seed))
     names = tuple(spec.inputs if spec.input_name else spec.further_inputs)
     if names:
         return KeywordInputs(network, names)
     return network
 
 
-def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Callable[[float], None]) -> nn.Module:
+def load_or_train_network(
+    spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Callable[[float], None]
+) -> nn.Module:
     """The trained network.  Its weights are loaded from the file `weights_path`; if that does not exist, they are trained and stored there.
 
     With 0 epochs, it is the network of the factory with the specification's weights.  After a training job, only added exits are trained.
 
-    Raises InvalidModel if the file has the weights of another network.  Other errors as for `trainable_network`.
+    Raises InvalidModel if the file has the weights of another network.  Other errors as for `make_trainable_network`.
     """
-    with seeded(spec.fit.seed):  # also for stored weights, because the factory may draw random values that are not in the state dict
-        network = trainable_network(spec, num_classes, torch.from_numpy(train.images[0])).eval()
+    with use_seed(spec.fit.seed):  # also for stored weights, because the factory may draw random values that are not in the state dict
+        network = make_trainable_network(spec, num_classes, torch.from_numpy(train.images[0])).eval()
         if spec.fitted_classes:
-            with only_new_layers(network):
+            with freeze_old_layers(network):
                 if any(parameter.requires_grad for parameter in network.parameters()):
                     train_network(network, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
         elif weights_path.is_file():
@@ -95,7 +97,7 @@ def trained_network(spec: ModelSpec, num_classes: int, train: Examples, weights_
     return network
 
 
-def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, width: float = 1.0) -> nn.Module:
+def make_trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, width: float = 1.0) -> nn.Module:
     """An untrained network for the training loop.  `width` is relative to the width in the specification.
 
     Raises InvalidModel if the network does not fit the data, and InvalidConfig unless there is one weight per exit.
@@ -107,12 +109,12 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
         arguments = spec.arguments | {"width": width * spec.arguments.get("width", 1.0)}
     network = call_factory(spec.factory, arguments)
     if width == 1.0:
-        network = _with_weights(spec, network)
+        network = _load_weights(spec, network)
     if spec.new_head:
         freeze_start(network.eval(), example.to(torch.float32), spec.fit.frozen_share if width == 1.0 else 0.0)
         if width != 1.0 or not spec.fitted_classes:
             replace_head(network, example.to(torch.float32), num_classes)
-    network = _with_exits(spec, network, example)
+    network = _attach_exits(spec, network, example)
     check_outputs(network.eval(), example)
     with torch.no_grad():
         results = network(example)
@@ -127,12 +129,12 @@ def trainable_network(spec: ModelSpec, num_classes: int, example: torch.Tensor, 
     return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # missing in torch's annotations
 
 
-def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
+def _load_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
     """The factory's network with the specification's weights, if it has some."""
     if spec.weights is None:
         return network
     try:
-        state = with_names_of(network, load_state(Path(spec.weights).read_bytes()))
+        state = match_state_names(network, load_state(Path(spec.weights).read_bytes()))
         if spec.fitted_classes:
             resize_heads(network, state, len(spec.fitted_classes))
         network.load_state_dict(state)
@@ -141,7 +143,7 @@ def _with_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
     return network
 
 
-def _with_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
+def _attach_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
     if spec.scale_pixels:
         network = PixelInput(network if spec.pictures is None else Normalised(network, spec.pictures))
     if not spec.num_exits:

@@ -17,8 +17,8 @@ from torch.fx.passes.shape_prop import ShapeProp, TensorMetadata
 from torch.fx.passes.split_module import split_module
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.trial import trial_session
-from drlctl.runtime.models.learn.counting import flop_counter
+from drlctl.runtime.models.graph.trial import open_trial_session
+from drlctl.runtime.models.learn.counting import make_flop_counter
 from drlctl.runtime.models.learn.export import Untraceable, export_graph, trace
 
 
@@ -30,22 +30,22 @@ def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> N
     with torch.no_grad():
         logits = network(image)
     size = logits.shape[1] if isinstance(logits, torch.Tensor) and logits.dim() == 2 else None
-    layers = [(name, layer) for name, layer in network.named_modules() if _num_outputs(layer) == size]
+    layers = [(name, layer) for name, layer in network.named_modules() if _count_outputs(layer) == size]
     if size is None or not layers:
         raise InvalidModel(f"{type(network).__name__} must return the logits [N, K] of a linear layer to be trained for other classes")
     name, old = layers[-1]
-    network.set_submodule(name, mark_new(with_outputs(old, num_classes)))
+    network.set_submodule(name, mark_new(make_resized_layer(old, num_classes)))
 
 
 def resize_heads(network: nn.Module, state: Mapping[str, torch.Tensor], num_classes: int) -> None:
     """Replace each layer that has `num_classes` outputs in the state dict, and another number in the network, by an untrained one."""
     for name, layer in list(network.named_modules()):
         weight = state.get(f"{name}.weight")
-        if weight is not None and weight.shape[:1] == (num_classes,) and _num_outputs(layer) not in (0, num_classes):
-            network.set_submodule(name, with_outputs(layer, num_classes, has_bias=f"{name}.bias" in state))
+        if weight is not None and weight.shape[:1] == (num_classes,) and _count_outputs(layer) not in (0, num_classes):
+            network.set_submodule(name, make_resized_layer(layer, num_classes, has_bias=f"{name}.bias" in state))
 
 
-def with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> nn.Module:
+def make_resized_layer(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> nn.Module:
     """An untrained linear layer or convolution like `old`, with another number of outputs."""
     if isinstance(old, nn.Linear):
         return nn.Linear(old.in_features, num_outputs, bias=has_bias)
@@ -54,14 +54,14 @@ def with_outputs(old: nn.Module, num_outputs: int, *, has_bias: bool = True) -> 
 
 
 def mark_new(layer: nn.Module) -> nn.Module:
-    """Mark a layer as new and return it.  `parameter_groups` gives it the learning rate of new layers.  Copies lose the mark."""
+    """Mark a layer as new and return it.  `group_parameters` gives it the learning rate of new layers.  Copies lose the mark."""
     for parameter in layer.parameters():
         parameter.is_new = True  # type: ignore[attr-defined]  # torch keeps attributes, but not in copies
     return layer
 
 
 @contextmanager
-def only_new_layers(network: nn.Module) -> Iterator[None]:
+def freeze_old_layers(network: nn.Module) -> Iterator[None]:
     """Freeze all layers that `mark_new` has not marked, until the end of the block."""
     old = [parameter for parameter in network.parameters() if parameter.requires_grad and not getattr(parameter, "is_new", False)]
     for parameter in old:
@@ -73,7 +73,7 @@ def only_new_layers(network: nn.Module) -> Iterator[None]:
             parameter.requires_grad_(True)
 
 
-def parameter_groups(network: nn.Module, learning_rate: float, new_layers_factor: float) -> list[dict[str, Any]]:
+def group_parameters(network: nn.Module, learning_rate: float, new_layers_factor: float) -> list[dict[str, Any]]:
     """Group the trainable parameters for an optimiser.  New layers get the learning rate times `new_layers_factor`."""
     trained = [parameter for parameter in network.parameters() if parameter.requires_grad]
     new = [parameter for parameter in trained if getattr(parameter, "is_new", False)]
@@ -82,7 +82,7 @@ def parameter_groups(network: nn.Module, learning_rate: float, new_layers_factor
     return [group for group in groups if group["params"]]
 
 
-def _num_outputs(layer: nn.Module) -> int:
+def _count_outputs(layer: nn.Module) -> int:
     if isinstance(layer, nn.Linear):
         return layer.out_features
     if isinstance(layer, nn.Conv2d):
@@ -94,7 +94,7 @@ def freeze_start(network: nn.Module, image: torch.Tensor, share: float) -> None:
     """Freeze the layers that do the first `share` of the FLOPs, 0..1."""
     done: dict[nn.Module, int] = {}
     layers = [layer for layer in network.modules() if any(True for _ in layer.parameters(recurse=False))]
-    with torch.no_grad(), flop_counter() as counter:
+    with torch.no_grad(), make_flop_counter() as counter:
         hooks = [layer.register_forward_hook(lambda layer, *_: done.update({layer: counter.get_total_flops()})) for layer in layers]
         network(image)
     for hook in hooks:
@@ -109,7 +109,7 @@ class FrozenLayers:
 
     def __init__(self, layers: nn.Module, image: torch.Tensor, constants: Sequence[torch.Tensor]) -> None:
         names = ("image", *(f"constant_{number}" for number in range(len(constants))))
-        self._session = trial_session(export_graph(layers, (image, *constants), names))
+        self._session = open_trial_session(export_graph(layers, (image, *constants), names))
         self._constants = dict(zip(names[1:], (constant.numpy() for constant in constants), strict=True))
 
     def __call__(self, images: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -132,17 +132,17 @@ def split_frozen(network: nn.Module, image: torch.Tensor) -> tuple[Callable[[tor
     except Untraceable:
         return nothing
     ShapeProp(traced).propagate(image)
-    frozen = _frozen_nodes(traced)
+    frozen = _find_frozen_nodes(traced)
     if not frozen:
         return nothing
     parts = split_module(traced, network, lambda node: int(node not in frozen))
     (call,) = parts.graph.find_nodes(op="call_module", target="submod_0")
     constants = [parts.get_buffer(str(node.target)) for node in call.all_input_nodes if node.op == "get_attr"]
     layers = FrozenLayers(parts.get_submodule("submod_0"), image, constants)
-    return layers, _without_call(parts, call)
+    return layers, _remove_call(parts, call)
 
 
-def _without_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
+def _remove_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
     """Remove a call from the module's graph, and turn the call's results into further inputs of the module."""
     results = sorted((node for node in call.users if node.target is operator.getitem), key=lambda node: int(str(node.args[1]))) or [call]
     (image,) = parts.graph.find_nodes(op="placeholder")
@@ -156,7 +156,7 @@ def _without_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
     return parts
 
 
-def _frozen_nodes(traced: fx.GraphModule) -> set[fx.Node]:
+def _find_frozen_nodes(traced: fx.GraphModule) -> set[fx.Node]:
     """The operators that compute tensors from the image without any trained parameter."""
     trained = [name for name, parameter in traced.named_parameters() if parameter.requires_grad]
     known = set[fx.Node]()

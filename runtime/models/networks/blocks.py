@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 
-def scaled(channels: int, width: float, multiple: int = 8) -> int:
+def scale_channels(channels: int, width: float, multiple: int = 8) -> int:
     """Channels times the width multiplier, rounded to a positive multiple of `multiple` and not more than 10 % down.
 
     Source: Sandler et al., "MobileNetV2", CVPR 2018, section 3.3 (width multiplier); rounding as in its authors' code.

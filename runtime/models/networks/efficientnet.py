@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from drlctl.runtime.models.networks.blocks import scaled
+from drlctl.runtime.models.networks.blocks import scale_channels
 
 
 class Group(NamedTuple):
@@ -113,7 +113,7 @@ def efficientnet_lite(*, num_classes: int = 1000, width: float = 1.0, depth: flo
     last = len(EFFICIENTNET) - 1
     groups = [
         group._replace(
-            channels=scaled(group.channels, width),
+            channels=scale_channels(group.channels, width),
             num_blocks=group.num_blocks if number in {0, last} else math.ceil(group.num_blocks * depth),
         )
         for number, group in enumerate(EFFICIENTNET)
@@ -123,7 +123,7 @@ def efficientnet_lite(*, num_classes: int = 1000, width: float = 1.0, depth: flo
 
 def mobilenet_v2(*, num_classes: int = 1000, width: float = 1.0) -> nn.Module:
     """MobileNetV2."""
-    return PhotographNetwork([group._replace(channels=scaled(group.channels, width)) for group in MOBILENET], num_classes)
+    return PhotographNetwork([group._replace(channels=scale_channels(group.channels, width)) for group in MOBILENET], num_classes)
 
 
 def _depthwise(channels: int, kernel: int, stride: int) -> nn.Module:

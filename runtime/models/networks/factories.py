@@ -45,7 +45,7 @@ def call_factory(target: str, arguments: Mapping[str, Any]) -> nn.Module:
     return network
 
 
-def taken_arguments(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def filter_arguments(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments for which the factory has parameters.  Raises InvalidModel if the factory does not exist."""
     parameters = inspect.signature(find_factory(target)).parameters
     return {name: value for name, value in arguments.items() if name in parameters}

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.networks.blocks import scaled
+from drlctl.runtime.models.networks.blocks import scale_channels
 
 
 class Generator(nn.Module):
@@ -20,7 +20,7 @@ class Generator(nn.Module):
     def __init__(self, channels: int, size: int, latent: int, width: float) -> None:
         super().__init__()
         doublings = (size // 4).bit_length() - 1
-        widths = [scaled(32 * 2**step, width) for step in reversed(range(doublings))]
+        widths = [scale_channels(32 * 2**step, width) for step in reversed(range(doublings))]
         self.project = nn.Sequential(nn.ConvTranspose2d(latent, widths[0], 4, bias=False), nn.BatchNorm2d(widths[0]), nn.ReLU())
         self.grow = nn.Sequential(*(_doubling(a, b) for a, b in pairwise(widths)))
         self.draw = nn.ConvTranspose2d(widths[-1], channels, 4, stride=2, padding=1)

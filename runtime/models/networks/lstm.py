@@ -28,7 +28,7 @@ class LstmClassifier(nn.Module):
         """float32 [N, C, H, W] -> logits float32 [N, num_classes]; time steps are rows, features all pixels of a row"""
         rest = image.transpose(1, 2).flatten(2)
         states: list[tuple[torch.Tensor, torch.Tensor] | None] = [None] * len(self.layers)
-        for length in _chunk_lengths(rest.shape[1], self.chunks):
+        for length in _compute_chunk_lengths(rest.shape[1], self.chunks):
             steps = rest[:, :length]
             rest = rest[:, length:]
             for index, layer in enumerate(self.layers):
@@ -44,6 +44,6 @@ def lstm(
     return LstmClassifier(channels * size, num_classes, max(1, round(64 * width)), layers, chunks)
 
 
-def _chunk_lengths(total: int, chunks: int) -> list[int]:
+def _compute_chunk_lengths(total: int, chunks: int) -> list[int]:
     """Divide `total` into chunks of nearly equal length."""
     return [total * (index + 1) // chunks - total * index // chunks for index in range(chunks)]

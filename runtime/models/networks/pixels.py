@@ -34,7 +34,7 @@ class Normalised(nn.Module):
         super().__init__()
         self.network = network
         self.is_blue_first = pictures.colours == "bgr"
-        gain, offset = pictures.affine()
+        gain, offset = pictures.compute_affine()
         self.register_buffer("gain", torch.from_numpy(gain) * WHITE, persistent=False)
         self.register_buffer("offset", torch.from_numpy(offset), persistent=False)
 

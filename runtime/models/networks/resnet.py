@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from drlctl.runtime.models.networks.blocks import conv_norm, scaled
+from drlctl.runtime.models.networks.blocks import conv_norm, scale_channels
 
 GROUP_CHANNELS = (16, 32, 64)
 
@@ -46,12 +46,12 @@ class ResNet(nn.Module):
 
     def __init__(self, channels: int, num_classes: int, blocks: int, width: float) -> None:
         super().__init__()
-        inside = scaled(GROUP_CHANNELS[0], width)
+        inside = scale_channels(GROUP_CHANNELS[0], width)
         self.stem = nn.Sequential(conv_norm(channels, inside), nn.ReLU())
         self.groups = nn.ModuleList()
         self.exits = nn.ModuleList()
         for number, wanted in enumerate(GROUP_CHANNELS):
-            out = scaled(wanted, width)
+            out = scale_channels(wanted, width)
             shapes = [(inside if index == 0 else out, out, 2 if index == 0 and number else 1) for index in range(blocks)]
             self.groups.append(nn.Sequential(*(ResidualBlock(*shape) for shape in shapes)))
             self.exits.append(Classifier(out, num_classes))

@@ -53,10 +53,10 @@ def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:
     return {name: value.detach().clone().contiguous() for name, value in entries}
 
 
-def with_names_of(network: nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def match_state_names(network: nn.Module, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Rename a state dict's keys to the network's names, where they differ only by the prefixes of wrappers.  No tensor is dropped."""
-    own = {_unwrapped(name): name for name in network.state_dict()}
-    given = {_unwrapped(name): value for name, value in state.items()}
+    own = {_strip_wrappers(name): name for name in network.state_dict()}
+    given = {_strip_wrappers(name): value for name, value in state.items()}
     if len(given) < len(state):  # a layer has the name of a wrapper
         return state
     while given and given.keys().isdisjoint(own) and all(name.startswith(_LIGHTNING) for name in given):
@@ -64,5 +64,5 @@ def with_names_of(network: nn.Module, state: dict[str, torch.Tensor]) -> dict[st
     return {own.get(name, name): value for name, value in given.items()}
 
 
-def _unwrapped(name: str) -> str:
+def _strip_wrappers(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)

@@ -17,7 +17,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.networks.pixels import WHITE
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec, Method
 from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse, ssim
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 
 LEAKAGE_PICTURES = 200
 """Largest number of pictures for the distance correlation.  Its bias depends on this number."""
@@ -46,7 +46,7 @@ class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def measure_privacy(
-    engine: Engine, variant: str, own: np.ndarray, unseen: np.ndarray, spec: AttackSpec, progress: Progress = silent
+    engine: Engine, variant: str, own: np.ndarray, unseen: np.ndarray, spec: AttackSpec, progress: Progress = ignore_progress
 ) -> tuple[CutPrivacy, ...]:
     """Train an attacker for every cut 0..S of a variant with its `own` pictures, and evaluate it on `unseen` ones.
 
@@ -60,11 +60,11 @@ def measure_privacy(
         raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
     own = own[: spec.max_pictures]
     unseen = unseen[:MAX_UNSEEN]
-    targets, pictures = (averaged(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
+    targets, pictures = (downsample(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
     cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=pictures)]
     for cut in range(1, engine.manifest.num_stages + 1):
         progress(f"attacking cut {cut} of {variant}", (cut - 1) / engine.manifest.num_stages)
-        seen, victims = (_crossing(engine, variant, cut, some) for some in (own, unseen))
+        seen, victims = (_compute_cut_tensors(engine, variant, cut, some) for some in (own, unseen))
         started_s = time.perf_counter()
         attacker = Attacker(seen, targets, spec)
         attack_s = time.perf_counter() - started_s
@@ -72,7 +72,7 @@ def measure_privacy(
         cuts.append(
             CutPrivacy(
                 cut=cut,
-                leakage=_leakage(pictures, victims),
+                leakage=_measure_leakage(pictures, victims),
                 nmse=nmse(pictures, guesses, targets.mean(axis=0)),
                 ssim=ssim(pictures, guesses),
                 attack_s=attack_s,
@@ -83,22 +83,22 @@ def measure_privacy(
     return tuple(cuts)
 
 
-def _crossing(engine: Engine, variant: str, cut: int, pictures: np.ndarray) -> list[np.ndarray]:
+def _compute_cut_tensors(engine: Engine, variant: str, cut: int, pictures: np.ndarray) -> list[np.ndarray]:
     """The tensors at a cut for all pictures, [N, ...] each.
 
     They are computed from the pictures for every cut, so that only the tensors of one cut are in memory.
     """
 
-    def received(picture: np.ndarray) -> list[np.ndarray]:
+    def run_to_cut(picture: np.ndarray) -> list[np.ndarray]:
         tensors = engine.run(variant, 0, cut, None, [picture])
         if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
             raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the picture")
-        return [averaged(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
+        return [downsample(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
 
-    return [np.concatenate(parts) for parts in zip(*map_in_threads(received, pictures), strict=True)]
+    return [np.concatenate(parts) for parts in zip(*map_in_threads(run_to_cut, pictures), strict=True)]
 
 
-def averaged(maps: np.ndarray) -> np.ndarray:
+def downsample(maps: np.ndarray) -> np.ndarray:
     """Shrink maps [N, C, H, W] to sides of at most THUMBNAIL by averaging square blocks.  Other tensors stay as they are."""
     if maps.ndim != 4 or (block := math.ceil(max(maps.shape[2:]) / THUMBNAIL)) < 2:
         return maps
@@ -108,7 +108,7 @@ def averaged(maps: np.ndarray) -> np.ndarray:
     return means
 
 
-def _leakage(pictures: np.ndarray, victims: list[np.ndarray]) -> float:
+def _measure_leakage(pictures: np.ndarray, victims: list[np.ndarray]) -> float:
     num = min(LEAKAGE_PICTURES, len(pictures))
     crossing = np.concatenate([tensor[:num].reshape(num, -1).astype(np.float64) for tensor in victims], axis=1)
     return distance_correlation(pictures[:num], crossing)

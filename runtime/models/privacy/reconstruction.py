@@ -29,7 +29,7 @@ from torch import nn
 from torch.nn import functional
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.learn.train import seeded
+from drlctl.runtime.models.learn.train import use_seed
 
 # ----------------------------------------------------------------
 # The linear attack: ridge regression from the tensors to the picture.
@@ -85,7 +85,7 @@ class LocalInverse:
         self._targets = torch.zeros(num_features, pictures.shape[1] * self._block**2, dtype=torch.float64)
         for start in range(0, len(pictures), _AT_ONCE):
             part = slice(start, start + _AT_ONCE)
-            features = self._neighbourhoods([each[part] for each in maps]).flatten(0, 1)
+            features = self._gather_neighbourhoods([each[part] for each in maps]).flatten(0, 1)
             padded = functional.pad(torch.from_numpy(pictures[part]), padding, mode="replicate")
             blocks = functional.pixel_unshuffle(padded, self._block).flatten(2).transpose(1, 2).flatten(0, 1)
             self._products += features.T @ features
@@ -98,13 +98,13 @@ class LocalInverse:
         weights = torch.linalg.solve(regularised, self._targets).float()
         parts = []
         for start in range(0, len(maps[0]), _AT_ONCE):
-            blocks = self._neighbourhoods([each[start : start + _AT_ONCE] for each in maps]) @ weights
+            blocks = self._gather_neighbourhoods([each[start : start + _AT_ONCE] for each in maps]) @ weights
             cells = blocks.transpose(1, 2).unflatten(2, self._grid)
             parts.append(functional.pixel_shuffle(cells, self._block)[:, :, : self._height, : self._width])
         guesses: np.ndarray = torch.cat(parts).clamp(0, 1).numpy()
         return guesses
 
-    def _neighbourhoods(self, maps: list[np.ndarray]) -> torch.Tensor:
+    def _gather_neighbourhoods(self, maps: list[np.ndarray]) -> torch.Tensor:
         """Features of each cell, [N, cells, 9 * channels + 1]: its 3x3 neighbourhood, and a constant 1.
 
         If that would exceed MAX_NEIGHBOURS, only the cell's own channels are used: [N, cells, channels + 1].
@@ -185,51 +185,51 @@ class Attacker:
         held = np.arange(len(pictures)) % HELD_OUT_EVERY == HELD_OUT_EVERY - 1
         if np.count_nonzero(~held) < spec.batch_size:
             raise InvalidConfig(f"{np.count_nonzero(~held)} pictures to train on do not fill one batch of {spec.batch_size}")
-        self._scales = [_scale(tensor) for tensor in tensors]
-        scaled = self._scaled(tensors)
+        self._scales = [_measure_scale(tensor) for tensor in tensors]
+        scaled = self._standardise(tensors)
         targets = pictures.astype(np.float32, copy=False)
         seen, others = ([tensor[part] for tensor in scaled] for part in (~held, held))
-        linear = LinearInverse(_flat(seen), targets[~held])
+        linear = LinearInverse(_flatten(seen), targets[~held])
         attacks: list[tuple[Method, Guess]] = [("linear", partial(_guess_linearly, linear, ridge)) for ridge in RIDGES]
         if all(tensor.ndim == 4 for tensor in seen):
             local = LocalInverse(seen, targets[~held])
             attacks += [("local", partial(local.guess, ridge=ridge)) for ridge in LOCAL_RIDGES]
-        attacks.append(("decoder", _decoder(seen, targets[~held], spec)))
+        attacks.append(("decoder", _fit_decoder(seen, targets[~held], spec)))
         self.method, self._guess = attacks[int(np.argmin([np.mean((guess(others) - targets[held]) ** 2) for _, guess in attacks]))]
 
     def guess(self, tensors: list[np.ndarray]) -> np.ndarray:
         """Reconstruct pictures, float32 [N, C, H, W] in 0..1, from their tensors."""
-        return self._guess(self._scaled(tensors))
+        return self._guess(self._standardise(tensors))
 
-    def _scaled(self, tensors: list[np.ndarray]) -> list[np.ndarray]:
+    def _standardise(self, tensors: list[np.ndarray]) -> list[np.ndarray]:
         pairs = zip(tensors, self._scales, strict=True)
         return [((tensor - mean) / spread).astype(np.float32) for tensor, (mean, spread) in pairs]
 
 
-def _flat(tensors: list[np.ndarray]) -> np.ndarray:
+def _flatten(tensors: list[np.ndarray]) -> np.ndarray:
     return np.concatenate([tensor.reshape(len(tensor), -1) for tensor in tensors], axis=1)
 
 
 def _guess_linearly(inverse: LinearInverse, ridge: float, tensors: list[np.ndarray]) -> np.ndarray:
-    return inverse.guess(_flat(tensors), ridge)
+    return inverse.guess(_flatten(tensors), ridge)
 
 
-def _decoder(tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> Guess:
+def _fit_decoder(tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> Guess:
     """Train a decoder.  Returns the function from tensors to pictures."""
     channels, height, width = pictures.shape[1:]
-    with seeded(spec.seed):
+    with use_seed(spec.seed):
         decoder = Decoder([tensor.shape[1:] for tensor in tensors], (channels, height, width), spec.width)
         _train(decoder, [torch.from_numpy(tensor) for tensor in tensors], torch.from_numpy(pictures), spec)
 
     def guess(seen: list[np.ndarray]) -> np.ndarray:
-        with seeded(spec.seed), torch.inference_mode():
+        with use_seed(spec.seed), torch.inference_mode():
             guesses: np.ndarray = decoder([torch.from_numpy(tensor) for tensor in seen]).clamp(0, 1).numpy()
         return guesses
 
     return guess
 
 
-def _scale(tensor: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _measure_scale(tensor: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Mean and standard deviation of each channel of [N, C, ...]; the latter is 1 for constant channels."""
     axes = (0, *range(2, tensor.ndim))
     mean = np.asarray(np.mean(tensor, axis=axes, dtype=np.float64, keepdims=True))

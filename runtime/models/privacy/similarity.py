@@ -43,16 +43,16 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
         raise InvalidInput(f"SSIM needs pictures [N, C, H, W] of at least {WINDOW} pixels a side, got {list(originals.shape)}")
     x = originals.astype(np.float64)
     y = guesses.astype(np.float64)
-    mean_x = _blurred(x)
-    mean_y = _blurred(y)
-    var_x = _blurred(x * x) - mean_x**2
-    var_y = _blurred(y * y) - mean_y**2
-    covariance = _blurred(x * y) - mean_x * mean_y
+    mean_x = _blur(x)
+    mean_y = _blur(y)
+    var_x = _blur(x * x) - mean_x**2
+    var_y = _blur(y * y) - mean_y**2
+    covariance = _blur(x * y) - mean_x * mean_y
     alike = (2 * mean_x * mean_y + K1**2) * (2 * covariance + K2**2)
     return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
 
 
-def gaussian_window() -> np.ndarray:
+def make_gaussian_window() -> np.ndarray:
     """float64 [WINDOW], summing to 1; the two-dimensional window is its outer product with itself."""
     places = np.arange(WINDOW) - WINDOW // 2
     weights = np.exp(-(places**2) / (2 * SIGMA**2))
@@ -60,9 +60,9 @@ def gaussian_window() -> np.ndarray:
     return window
 
 
-def _blurred(pictures: np.ndarray) -> np.ndarray:
+def _blur(pictures: np.ndarray) -> np.ndarray:
     """[N, C, H, W] -> [N, C, H - WINDOW + 1, W - WINDOW + 1]"""
-    window = gaussian_window()
+    window = make_gaussian_window()
     for axis in (2, 3):
         pictures = np.lib.stride_tricks.sliding_window_view(pictures, WINDOW, axis=axis) @ window
     return pictures
@@ -93,8 +93,8 @@ def distance_correlation(x: np.ndarray, y: np.ndarray) -> float:
     """
     if len(x) != len(y) or len(x) < 2:
         raise ValueError(f"distance correlation needs equally many samples of x and y, at least 2, got {len(x)} and {len(y)}")
-    a = _centred_distances(x)
-    b = _centred_distances(y)
+    a = _compute_centred_distances(x)
+    b = _compute_centred_distances(y)
     variances = np.mean(a * a) * np.mean(b * b)
     if variances <= 0:
         return 0.0
@@ -102,7 +102,7 @@ def distance_correlation(x: np.ndarray, y: np.ndarray) -> float:
     return float(np.sqrt(np.clip(squared, 0.0, 1.0)))
 
 
-def _centred_distances(x: np.ndarray) -> np.ndarray:
+def _compute_centred_distances(x: np.ndarray) -> np.ndarray:
     """Euclidean distances between samples, [N, N], minus row means and column means, plus the mean of all."""
     flat = np.asarray(x, dtype=np.float64).reshape(len(x), -1)
     flat = flat - flat.mean(axis=0)

@@ -13,7 +13,7 @@ from onnxruntime.transformers.onnx_model import OnnxModel
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import Inputs, trial_session
+from drlctl.runtime.models.graph.trial import Inputs, open_trial_session
 from drlctl.runtime.models.quantise.quantisation import quantise
 
 # ----------------------------------------------------------------
@@ -33,10 +33,10 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     try:
         converted = convert_float_to_float16(model, keep_io_types=True)
         OnnxModel(converted).topological_sort(is_deterministic=True)  # the converter appends its casts at the end
-        renamed = _renamed(converted.graph)
+        renamed = _find_cast_names(converted.graph)
         cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-        staged = graph.with_model(_typed(converted), cuts)
-        trial_session(staged.model)
+        staged = graph.replace_model(_infer_types(converted), cuts)
+        open_trial_session(staged.model)
     except InvalidModel:
         raise
     except Exception as exc:  # the exceptions of the converter, onnx and ONNX Runtime have no common base
@@ -44,7 +44,7 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     return staged
 
 
-def _typed(model: onnx.ModelProto) -> onnx.ModelProto:
+def _infer_types(model: onnx.ModelProto) -> onnx.ModelProto:
     """The model with newly inferred types, because the converter sets wrong ones after operators that stay in float32."""
     shapes = {value.name: value.type.tensor_type.shape for value in model.graph.value_info}
     bare = deepcopy(model)
@@ -56,7 +56,7 @@ def _typed(model: onnx.ModelProto) -> onnx.ModelProto:
     return inferred
 
 
-def _renamed(graph: onnx.GraphProto) -> dict[str, str]:
+def _find_cast_names(graph: onnx.GraphProto) -> dict[str, str]:
     """Float input or output of the graph -> the float16 tensor that replaces it inside."""
     outputs = {value.name for value in graph.output}
     casts = [(node.input[0], node.output[0], node.attribute[0].i) for node in graph.node if node.op_type == "Cast"]
@@ -73,7 +73,7 @@ MAX_CALIBRATION_BYTES = 32 << 20
 ACTIVATIONS = ("Clip", "Relu")
 
 
-def calibration_inputs(examples: Examples, num: int = NUM_CALIBRATION) -> list[Inputs]:
+def take_calibration_inputs(examples: Examples, num: int = NUM_CALIBRATION) -> list[Inputs]:
     """The inputs of the first examples, at most `num`."""
     num_bytes = sum(each.nbytes for each in examples.inputs(0))
     num_kept = max(MIN_CALIBRATION, MAX_CALIBRATION_BYTES // max(1, num_bytes))
@@ -92,16 +92,16 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     Raises InvalidModel if the network has too few layers that can be quantised.
     """
     quantised = quantise(graph.model, calibration)
-    renamed = _stored_as_integers(quantised.graph)
+    renamed = _find_integer_tensors(quantised.graph)
     existing = {name for node in quantised.graph.node for name in node.output}
     for node in reversed(graph.model.graph.node):
         if node.op_type in ACTIVATIONS and node.input[0] not in existing:  # the quantiser made it a part of the operator before it
             renamed[node.input[0]] = renamed.get(node.output[0], node.output[0])
     cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-    return graph.with_model(quantised, cuts)
+    return graph.replace_model(quantised, cuts)
 
 
-def _stored_as_integers(graph: onnx.GraphProto) -> dict[str, str]:
+def _find_integer_tensors(graph: onnx.GraphProto) -> dict[str, str]:
     """For each tensor that is read only in quantised form: its name -> the name of the quantised tensor."""
     readers = Counter(name for node in graph.node for name in {*node.input})
     readers.update(value.name for value in graph.output)

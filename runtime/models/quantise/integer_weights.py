@@ -15,16 +15,16 @@ BIAS_LIMIT = 2**30
 """Largest quantised bias, with a reserve for the sum of products that is added to it in 32 bits."""
 
 
-def weight_scales(weight: np.ndarray, bias: np.ndarray, input_scale: float, groups: int = 1) -> np.ndarray:
+def compute_weight_scales(weight: np.ndarray, bias: np.ndarray, input_scale: float, groups: int = 1) -> np.ndarray:
     """float32 [C_out]: the finest scale of each output channel.
 
     `weight`: [C_out, C_in / groups, ...].  `bias`: [C_out], is quantised with the product of both scales.
     """
-    scales = np.maximum(_finest(weight, groups), np.abs(bias) / (input_scale * BIAS_LIMIT))
+    scales = np.maximum(_find_finest_scales(weight, groups), np.abs(bias) / (input_scale * BIAS_LIMIT))
     return np.where(scales > 0, scales, 1.0).astype(np.float32)
 
 
-def _finest(weight: np.ndarray, groups: int) -> np.ndarray:
+def _find_finest_scales(weight: np.ndarray, groups: int) -> np.ndarray:
     single = np.abs(weight).reshape(len(weight), -1).max(axis=1)
     if weight.shape[1] == 1 and groups > 1:
         return single / WEIGHT_LIMIT  # kernels for depthwise convolutions add in 32 bits

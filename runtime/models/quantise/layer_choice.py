@@ -13,8 +13,8 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from drlctl.runtime.models.graph.basics import readers_of, shapes_of
-from drlctl.runtime.models.graph.cut_points import node_flops
+from drlctl.runtime.models.graph.basics import collect_readers, collect_shapes
+from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.quantise.integer_weights import LEVELS
 
 FOLLOWING = ("Add", "Clip", "Concat", "MaxPool", "Relu")
@@ -56,17 +56,18 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
     sensitive = [
         node
         for node in convolutions[1:]
-        if node.input[1] in weights and input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations) > LARGEST_ERROR
+        if node.input[1] in weights
+        and estimate_input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations) > LARGEST_ERROR
     ]
     in_float = {node.output[0] for node in (convolutions[0], *sensitive)}
-    in_float |= _convolutions_before(graph, {node.input[0] for node in sensitive} | {value.name for value in graph.output})
-    chosen = _with_following(graph, {node.output[0] for node in convolutions} - in_float)
-    shapes = shapes_of(graph)
-    kept = {node.output[0] for group in _connected(chosen) if _gains_time(graph, group, shapes) for node in group}
+    in_float |= _find_source_convolutions(graph, {node.input[0] for node in sensitive} | {value.name for value in graph.output})
+    chosen = _add_following(graph, {node.output[0] for node in convolutions} - in_float)
+    shapes = collect_shapes(graph)
+    kept = {node.output[0] for group in _group_connected(chosen) if _gains_time(graph, group, shapes) for node in group}
     return [node for node in chosen if node.output[0] in kept]
 
 
-def input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]) -> float:
+def estimate_input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]) -> float:
     """Error of a convolution's output if its input is quantised with one scale, relative to the output's standard deviation."""
     output = activations[node.output[0]]
     variance = float((output.squares - np.square(output.means)).sum())
@@ -76,7 +77,7 @@ def input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[s
     return 0.0
 
 
-def _convolutions_before(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
+def _find_source_convolutions(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
     """Outputs of the convolutions from which the wanted tensors are computed, without another layer in between.
 
     They would round their outputs, which is as bad as rounding these tensors.
@@ -92,7 +93,7 @@ def _convolutions_before(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
     return found
 
 
-def _with_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
+def _add_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
     """The convolutions whose output names are given, and the operators of FOLLOWING that read their results."""
     chosen = []
     reached = set[str]()
@@ -103,7 +104,7 @@ def _with_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx
     return chosen
 
 
-def _connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
+def _group_connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
     """Groups of nodes that exchange tensors."""
     groups: list[tuple[set[str], list[onnx.NodeProto]]] = []
     for node in nodes:
@@ -123,9 +124,9 @@ def _connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProto]]:
 def _gains_time(graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]) -> bool:
     """Whether integer kernels save more time in a group than the conversions at its borders take."""
     produced = {name for node in group for name in node.output}
-    readers = readers_of(graph)
+    readers = collect_readers(graph)
     constants = {tensor.name for tensor in graph.initializer}
     entering = {name for node in group for name in node.input if name} - produced - constants
     leaving = {name for name in produced if not readers[name] or any(graph.node[at].output[0] not in produced for at in readers[name])}
     num_values = sum(math.prod(shapes.get(name, ())) + CONVERSION_VALUES for name in entering | leaving)
-    return sum(node_flops(node, shapes) for node in group if node.op_type == "Conv") >= MIN_FLOPS * num_values
+    return sum(count_node_flops(node, shapes) for node in group if node.op_type == "Conv") >= MIN_FLOPS * num_values

@@ -19,9 +19,9 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
-from drlctl.runtime.models.graph.basics import drop_unused, readers_of
+from drlctl.runtime.models.graph.basics import collect_readers, drop_unused
 from drlctl.runtime.models.graph.trial import Inputs, observe
-from drlctl.runtime.models.quantise.integer_weights import LEVELS, weight_scales
+from drlctl.runtime.models.quantise.integer_weights import LEVELS, compute_weight_scales
 
 MIN_WEIGHTS = 1024
 """Smaller layers stay in float, because they would gain neither time nor space."""
@@ -96,8 +96,8 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
     weights: dict[str, tuple[int, ...]] = {
         tensor.name: tuple(tensor.dims) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT
     }
-    readers = readers_of(graph)
-    heads = last_layers(graph)
+    readers = collect_readers(graph)
+    heads = find_last_layers(graph)
     outputs = {value.name for value in graph.output}
     found = []
     for index, node in enumerate(graph.node):
@@ -125,7 +125,7 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
     return found
 
 
-def last_layers(graph: onnx.GraphProto) -> set[int]:
+def find_last_layers(graph: onnx.GraphProto) -> set[int]:
     """Indices of the last node with a weight matrix in front of each output."""
     matrices = {tensor.name for tensor in graph.initializer if len(tensor.dims) > 1}
     found = set()
@@ -164,24 +164,24 @@ def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[In
 
 def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponents: Sequence[float]) -> np.ndarray:
     """The SmoothQuant factors, float64 [K], of the exponent that gives the smallest quantisation error on the sampled rows."""
-    candidates = [_factors(channels, matrices, exponent) for exponent in exponents]
+    candidates = [_compute_factors(channels, matrices, exponent) for exponent in exponents]
     if len(candidates) == 1:
         return candidates[0]
     exact = [channels.rows @ matrix for matrix in matrices]
     errors = []
     for factors in candidates:
-        scale, zero = _range(channels, factors)
+        scale, zero = _compute_range(channels, factors)
         rows = (np.clip(np.round(channels.rows / factors / scale) + zero, 0, LEVELS) - zero) * scale
         error = 0.0
         for matrix, wanted in zip(matrices, exact, strict=True):
             scaled = matrix * factors[:, None]
-            scales = weight_scales(scaled.T, np.zeros(scaled.shape[1]), scale)
+            scales = compute_weight_scales(scaled.T, np.zeros(scaled.shape[1]), scale)
             error += float(np.square(rows.astype(np.float32) @ (np.round(scaled / scales) * scales).astype(np.float32) - wanted).sum())
         errors.append(error)
     return candidates[int(np.argmin(errors))]
 
 
-def _factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float) -> np.ndarray:
+def _compute_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float) -> np.ndarray:
     """SmoothQuant's factors, with a geometric mean of 1."""
     ranges = [np.maximum(np.abs(channels.lowest), np.abs(channels.highest)), np.max([np.abs(matrix).max(1) for matrix in matrices], axis=0)]
     if not exponent or not all(each.any() for each in ranges):
@@ -192,7 +192,7 @@ def _factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float
     return factors
 
 
-def _range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
+def _compute_range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
     """Quantisation scale and zero point of the input after it is divided by `factors`."""
     lowest = min(0.0, float((channels.lowest / factors).min()))
     highest = max(0.0, float((channels.highest / factors).max()))
@@ -202,7 +202,7 @@ def _range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:
 
 def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, factors: np.ndarray) -> tuple[float, list[onnx.NodeProto]]:
     """The scale of the input `source`, and the nodes that quantise it.  Their constants are added to the graph."""
-    scale, zero = _range(channels, factors)
+    scale, zero = _compute_range(channels, factors)
     constants = {"scale": np.float32(scale), "zero": np.uint8(zero)}
     divided = source
     nodes = []
@@ -223,7 +223,7 @@ def _quantise_product(
     graph: onnx.GraphProto, product: Product, matrix: np.ndarray, bias: np.ndarray, means: np.ndarray, scale: float
 ) -> list[onnx.NodeProto]:
     """The nodes of a quantised product.  The bias is corrected for the mean error that rounding the weights causes."""
-    scales = weight_scales(matrix.T, bias, scale)
+    scales = compute_weight_scales(matrix.T, bias, scale)
     rounded = np.round(matrix / scales)
     shift = bias + means @ (matrix - rounded * scales)
     bias_scales = np.float32(scale) * scales

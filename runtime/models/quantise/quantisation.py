@@ -20,9 +20,9 @@ from onnxruntime.quantization.qdq_quantizer import QDQQuantizer
 from onnxruntime.quantization.quant_utils import add_pre_process_metadata
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.basics import drop_unused, readers_of, values_of
+from drlctl.runtime.models.graph.basics import collect_readers, collect_values, drop_unused
 from drlctl.runtime.models.graph.trial import Inputs, observe
-from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, weight_scales
+from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, compute_weight_scales
 from drlctl.runtime.models.quantise.layer_choice import FOLLOWING, Activation, choose_layers
 from drlctl.runtime.models.quantise.products import MIN_WEIGHTS, quantise_products
 
@@ -51,7 +51,7 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
 def _quantise_tables(graph: onnx.GraphProto) -> int:
     """Store the tables of embeddings as int8 with a scale for each column, and return their number."""
     tables = {tensor.name: tensor for tensor in graph.initializer if tensor.data_type == onnx.TensorProto.FLOAT and len(tensor.dims) == 2}
-    readers = readers_of(graph)
+    readers = collect_readers(graph)
     found = set[str]()
     nodes = []
     for node in graph.node:
@@ -134,7 +134,7 @@ def _is_error(record: logging.LogRecord) -> bool:
 
 def _measure(model: onnx.ModelProto, nodes: Sequence[onnx.NodeProto], examples: Sequence[Inputs]) -> dict[str, Activation]:
     """Statistics of all float tensors that the nodes read or write."""
-    floats = {name for name, value in values_of(model.graph).items() if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT}
+    floats = {name for name, value in collect_values(model.graph).items() if value.type.tensor_type.elem_type == onnx.TensorProto.FLOAT}
     names = sorted({name for node in nodes for name in (*node.input, *node.output)} & floats)
     found: dict[str, list[Activation]] = defaultdict(list)
     for values in observe(model, names, examples):
@@ -197,10 +197,10 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
         exact, shift = (numpy_helper.to_array(floats[name]).astype(np.float64) for name in before.input[1:])
         groups = next((attribute.i for attribute in node.attribute if attribute.name == "group"), 1)
         image_scale = float(numpy_helper.to_array(stored[image.input[1]]))
-        scales = weight_scales(exact, shift, image_scale, groups)
+        scales = compute_weight_scales(exact, shift, image_scale, groups)
         column = scales.reshape(-1, *[1] * (exact.ndim - 1))
         rounded = np.round(exact / column)
-        shift = shift + _mean_output(exact - rounded * column, activations[before.input[0]].means, groups)
+        shift = shift + _compute_mean_output(exact - rounded * column, activations[before.input[0]].means, groups)
         bias_scales = np.float32(image_scale) * scales
         values = {weight.input[0]: rounded.astype(np.int8), weight.input[1]: scales, bias.input[1]: bias_scales}
         values[bias.input[0]] = np.round(shift / bias_scales).astype(np.int32)
@@ -208,7 +208,7 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
             stored[name].CopyFrom(numpy_helper.from_array(value, name))
 
 
-def _mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> np.ndarray:
+def _compute_mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> np.ndarray:
     """float64 [C_out]: the convolution's output for an input that has the channel means everywhere."""
     summed = weight.reshape(groups, -1, weight.shape[1], math.prod(weight.shape[2:])).sum(axis=3)
     result: np.ndarray = (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()

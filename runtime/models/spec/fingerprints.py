@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.files import visible
+from drlctl.runtime.files import list_visible
 
 
 def hash_data(source: Path) -> str:
@@ -16,7 +16,7 @@ def hash_data(source: Path) -> str:
     """
     digest = hashlib.sha256()
     try:
-        for path in filter(Path.is_file, visible(source, "**/*")) if source.is_dir() else [source]:
+        for path in filter(Path.is_file, list_visible(source, "**/*")) if source.is_dir() else [source]:
             with path.open("rb") as file:
                 content = hashlib.file_digest(file, "sha256").digest()
             digest.update(path.relative_to(source).as_posix().encode() + b"\0" + content)

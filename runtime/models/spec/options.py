@@ -63,11 +63,11 @@ def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpe
         shape, _, kind = about.partition(":")
         if not name or not about:
             raise InvalidModel(f"a further input must be like mask=1x16:int64, with the name of an input of the network; got {other!r}")
-        further[name] = _tensor_spec(shape, kind or "float32")
-    return _tensor_spec(first, dtype), further
+        further[name] = _parse_tensor_spec(shape, kind or "float32")
+    return _parse_tensor_spec(first, dtype), further
 
 
-def _tensor_spec(shape: str, dtype: str) -> TensorSpec:
+def _parse_tensor_spec(shape: str, dtype: str) -> TensorSpec:
     """Read a shape like "1x3x64x64".  Raises InvalidModel for another text, and for a type that cannot be sent."""
     if not re.fullmatch(r"[1-9]\d*(x[1-9]\d*)*", shape):
         raise InvalidModel(f"a shape is whole numbers joined by x, batch first, like 1x3x64x64; got {shape!r}")
@@ -77,13 +77,13 @@ def _tensor_spec(shape: str, dtype: str) -> TensorSpec:
         raise InvalidModel(f"an input of {dtype} [{shape}] cannot be sent: {exc}") from exc
 
 
-def default_name(target: str, source: str, num_exits: int = 0) -> str:
+def make_default_name(target: str, source: str, num_exits: int = 0) -> str:
     """The default name of a model: `resnet@fashion_mnist`, or `Rooms+2@rooms` with two added exits."""
     exits = f"+{num_exits}" if num_exits else ""
     return f"{target.rpartition(':')[2]}{exits}@{Path(source).resolve().name}"
 
 
-def with_variant(spec: ModelSpec, variant: str, flops_share: float | None, name: str = "") -> ModelSpec:
+def add_variant(spec: ModelSpec, variant: str, flops_share: float | None, name: str = "") -> ModelSpec:
     """The specification of a trained model with a further variant, or with another share of FLOPs for a variant that it has.
 
     Without `name`, a model of the zoo gets a new name and others keep theirs.  Raises InvalidConfig for a model that is not trained, and

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig, unknown_name
+from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
 FORM_NAMES = (
     "dense",  # the network as it is
@@ -46,4 +46,4 @@ def parse_variant(name: str) -> VariantName:
         return VariantName(first, GRAPH_NAMES[0])
     if first in FORM_NAMES[1:] and second in GRAPH_NAMES[1:]:
         return VariantName(first, second)
-    raise InvalidConfig(f"{unknown_name('variant', name, (*GRAPH_NAMES, *FORM_NAMES[1:]))}, and pairs like pruned+int8")
+    raise InvalidConfig(f"{describe_unknown_name('variant', name, (*GRAPH_NAMES, *FORM_NAMES[1:]))}, and pairs like pruned+int8")

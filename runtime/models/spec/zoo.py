@@ -181,7 +181,7 @@ TRANSFER = FitSpec(epochs=8, learning_rate=2e-3, new_layers_factor=5.0, flip=Tru
 """Training settings for a pretrained network and photographs."""
 
 
-def _untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any) -> ModelSpec:
+def _specify_untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any) -> ModelSpec:
     return ModelSpec(
         name=name,
         factory=f"drlctl.runtime.models.networks.{factory}",
@@ -222,11 +222,13 @@ ZOO: dict[str, ModelSpec] = {
     "digits-compact": _specify_compact("digits-compact", "compact_cnn"),
     "digits-mlp": _specify_compact("digits-mlp", "compact_mlp"),
     "digits-pretrained": _specify_compact("digits-pretrained", "compact_cnn", epochs=2),
-    "efficientnet-lite0": _untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
-    "efficientnet-lite1": _untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
-    "efficientnet-lite2": _untrained("efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2),
-    "generator": _untrained("generator", "generator:generator", (1, 100)),
-    "lstm": _untrained("lstm", "lstm:lstm", (1, 1, 32, 32)),
-    "mobilenet-v2": _untrained("mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)),
-    "resnet": _untrained("resnet", "resnet:resnet", (1, 3, 32, 32)),
+    "efficientnet-lite0": _specify_untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
+    "efficientnet-lite1": _specify_untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
+    "efficientnet-lite2": _specify_untrained(
+        "efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2
+    ),
+    "generator": _specify_untrained("generator", "generator:generator", (1, 100)),
+    "lstm": _specify_untrained("lstm", "lstm:lstm", (1, 1, 32, 32)),
+    "mobilenet-v2": _specify_untrained("mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)),
+    "resnet": _specify_untrained("resnet", "resnet:resnet", (1, 3, 32, 32)),
 }

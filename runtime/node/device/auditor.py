@@ -23,9 +23,9 @@ from drlctl.runtime.accounts import is_used_up, measure_debt
 from drlctl.runtime.artifacts.losses import Allowance, find_techniques, name_choice
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
 from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
-from drlctl.runtime.inference.quality import KINDS, find_classes, kind_of, name_classes
+from drlctl.runtime.inference.quality import KINDS, find_classes, make_answer_kind, name_classes
 from drlctl.runtime.inference.tally import ALARM, Tally
-from drlctl.runtime.messages import Decision, local_id
+from drlctl.runtime.messages import Decision, make_local_id
 from drlctl.runtime.messages.goals import MAX_NOTE_CHARS, GoalView
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -114,7 +114,7 @@ class Auditor:
         if not (self._limit and request.is_of_application and request.policy and request.input.frames and task.reused == "no"):
             return
         assert task.decision is not None, "it was computed"
-        served = _name(task.hosted, task.decision)
+        served = _name_decision(task.hosted, task.decision)
         self._num_answers += 1
         if served != EXACT:
             if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
@@ -140,7 +140,7 @@ class Auditor:
         seen.update(classes)
         if not 0 < len(name_classes(hosted.manifest)) <= len(seen):
             return EXACT
-        barred = {_name(hosted, one) for one in request.policy.decisions if not hosted.allowance.allows(hosted.manifest, one)}
+        barred = {_name_decision(hosted, one) for one in request.policy.decisions if not hosted.allowance.allows(hosted.manifest, one)}
         due = [choice for choice in barred if self._paused_until[hosted.version, choice] <= self._num_answers]
         return self._random.choice([one for one in due if not self._find_tally(hosted, one).proves(classes, self._limit)] or [EXACT])
 
@@ -156,11 +156,11 @@ class Auditor:
         original = self._sample.request
         assert original.policy is not None
         hosted = original.task.hosted
-        decisions = [one for one in original.policy.decisions if _name(hosted, one) == self._sample.wanted]
+        decisions = [one for one in original.policy.decisions if _name_decision(hosted, one) == self._sample.wanted]
         times_s = {one: self._expect_s(original, one, sizes, at_s) for one in decisions}
         if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
             return None
-        self._running_id = local_id(self._node.clients.find(b"auditor", 0).number, next(self._ids))
+        self._running_id = make_local_id(self._node.clients.find(b"auditor", 0).number, next(self._ids))
         task = Task(
             request_id=self._running_id,
             hosted=hosted,
@@ -180,20 +180,20 @@ class Auditor:
         """The duration of an audit with this decision; infinite if it may not use the servers."""
         scheduler = self._node.scheduler
         hosted = original.task.hosted
-        own_s = scheduler.pace.usual * scheduler.expected_s(hosted, decision)
+        own_s = scheduler.pace.usual * scheduler.estimate_s(hosted, decision)
         if decision.cuts[0] >= hosted.manifest.end(decision):
             return own_s
         up = self._node.peers.up
-        servers = self._node.telemetry(at_s)[1:]
+        servers = self._node.collect_telemetry(at_s)[1:]
         num_needed = 1 + (decision.cuts[1] < hosted.manifest.end(decision))
-        is_private = hosted.manifest.similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
+        is_private = hosted.manifest.get_similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
         if up is None or len(servers) < num_needed or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
             return math.inf
-        sending_s = sizes.expected_bytes(hosted, decision, decision.cuts[0], original.file_bytes) / up.estimate.rate_bytes_per_s
+        sending_s = sizes.estimate_bytes(hosted, decision, decision.cuts[0], original.file_bytes) / up.estimate.rate_bytes_per_s
         is_in_the_way = sending_s > original.submit.deadline_s / 4 or any(server.num_waiting for server in servers)
         if is_in_the_way and not self.is_urgent:
             return math.inf
-        return own_s + sending_s + scheduler.time_above_s(hosted, decision, up)
+        return own_s + sending_s + scheduler.estimate_time_above_s(hosted, decision, up)
 
     def compare(self, task: Task, outputs: Payload) -> None:
         """Compare the audit's answer, `outputs`, with the answer that the client got, and record whether the lossy choice changed it."""
@@ -206,7 +206,7 @@ class Auditor:
             lossy, exact = exact, lossy
             self._num_unchecked = 0
         manifest = task.hosted.manifest
-        kind = kind_of(manifest)
+        kind = make_answer_kind(manifest)
         choice = sample.served or sample.wanted
         classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
         tally = self._find_tally(task.hosted, choice)
@@ -240,7 +240,7 @@ class Auditor:
         return [GoalView("changed_answers", "at risk" if is_at_risk else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]
 
 
-def _name(hosted: HostedModel, decision: Decision) -> str:
+def _name_decision(hosted: HostedModel, decision: Decision) -> str:
     return name_choice(find_techniques(hosted.manifest, decision))
 
 
@@ -248,7 +248,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> np.ndarray | None:
     """The part of an answer that is compared; None if it is not of the model's kind.  Of a batch, one example is compared."""
     task = request.task
     manifest = task.hosted.manifest
-    kind = KINDS[manifest.answer] if task.wants_objects else kind_of(manifest)
+    kind = KINDS[manifest.answer] if task.wants_objects else make_answer_kind(manifest)
     try:
         tensors = unpack(outputs).tensors
         if task.wants_objects == "all" and are_objects(tensors):

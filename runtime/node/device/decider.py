@@ -31,13 +31,13 @@ from drlctl.runtime.messages import (
     PolicyView,
     Reason,
     Rollout,
-    client_of,
+    extract_client,
 )
 from drlctl.runtime.messages.feedback import MAX_DRIFTS
 from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.node.device.auditor import Auditor
-from drlctl.runtime.node.device.hedging import device_only
+from drlctl.runtime.node.device.hedging import decide_device_only
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.policies import Policies
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
@@ -45,7 +45,14 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Send
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import DevicePolicy, Fallback
-from drlctl.runtime.protocol.reports.feedback import PINGS_PER_REPORT, REPORT_PERIOD_S, ROLLOUT_PERIOD_S, Feedback, Outbox, ended_of
+from drlctl.runtime.protocol.reports.feedback import (
+    PINGS_PER_REPORT,
+    REPORT_PERIOD_S,
+    ROLLOUT_PERIOD_S,
+    Feedback,
+    Outbox,
+    summarise_outcome,
+)
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """Name of the counter for each fallback reason whose counter is not named like the reason."""
@@ -63,7 +70,7 @@ class Chosen(msgspec.Struct, frozen=True):
     decided_by: DecidedBy
 
 
-def by_fallback(request: DeviceRequest, decision: Decision, reason: Reason) -> Chosen:
+def mark_as_fallback(request: DeviceRequest, decision: Decision, reason: Reason) -> Chosen:
     """Mark a request as ready, with a decision that the device made in place of the policy for this reason."""
     request.task.state = "ready"
     if request.origin is not None:
@@ -115,16 +122,16 @@ class Decider:
         task = request.task
         task.state = "deciding"
         request.asked_at_s = at_s
-        client = self._deciding_client(task.request_id)
+        client = self._find_deciding_client(task.request_id)
         if client is None and request.policy is not None:
-            return [self._by_policy(request, observation, request.policy)]
+            return [self._ask_policy(request, observation, request.policy)]
         request.origin = DecisionOrigin(observation=observation, reason="no_policy")
         if client is None:
             return [self._fall_back(request, "no_policy")]
         heapq.heappush(self._timeouts, (at_s + self._budget_s, task.request_id))
         return [Send(target="down", peer=client, message=observation)]
 
-    def _by_policy(self, request: DeviceRequest, observation: Observation, policy: DevicePolicy) -> Chosen:
+    def _ask_policy(self, request: DeviceRequest, observation: Observation, policy: DevicePolicy) -> Chosen:
         policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         request.origin = DecisionOrigin(observation=observation, reason=reason, digest=policy.digest, turn=request.turn)
@@ -137,10 +144,10 @@ class Decider:
 
     def on_answer(self, sender: bytes, answer: Decided) -> list[Chosen]:
         """Take a decision, if its sender decides that request."""
-        if sender != self._deciding_client(answer.request_id):
+        if sender != self._find_deciding_client(answer.request_id):
             self._node.counters["unexpected"] += 1
             return []
-        if (request := self._awaiting(answer.request_id)) is None:
+        if (request := self._find_undecided(answer.request_id)) is None:
             self._node.counters["late_decisions"] += 1
             return []
         if not self._is_valid(request, answer.decision):
@@ -156,13 +163,13 @@ class Decider:
 
     def decide_alone(self, request: DeviceRequest, observation: Observation, reason: Reason, otherwise: Decision | None = None) -> Chosen:
         """The fallback's decision. Without one for the model, it is `otherwise`, or else everything on the device."""
-        if (fallback := self._fallback_for(request)) is not None:
+        if (fallback := self._find_fallback(request)) is not None:
             decision = fallback(observation)
             if self._is_valid(request, decision):
-                return by_fallback(request, decision, reason)
-        return by_fallback(request, otherwise or device_only(request.task.hosted.manifest), reason)
+                return mark_as_fallback(request, decision, reason)
+        return mark_as_fallback(request, otherwise or decide_device_only(request.task.hosted.manifest), reason)
 
-    def _fallback_for(self, request: DeviceRequest) -> Fallback | None:
+    def _find_fallback(self, request: DeviceRequest) -> Fallback | None:
         if request.policy is not None:
             return request.policy.fallback
         if request.task.model == self._node.models.names[0]:
@@ -180,7 +187,7 @@ class Decider:
             return False
         return True
 
-    def _awaiting(self, request_id: int) -> DeviceRequest | None:
+    def _find_undecided(self, request_id: int) -> DeviceRequest | None:
         request = self._requests.get(request_id)
         if request is not None and request.task.state == "deciding":
             return request
@@ -188,13 +195,13 @@ class Decider:
 
     # ------------------------------------------------------------ trying again
 
-    def accepted(self) -> None:
+    def earn_retry(self) -> None:
         """Add to the budget for retries. Called for each request that the device accepts."""
         self._retries = min(self._max_retries, self._retries + RETRIES_PER_REQUEST)
 
     def may_decide_again(self, request: DeviceRequest) -> bool:
         """Whether the fallback may send a request to another server: once, and within the budget if it was sent before."""
-        return not request.num_losses and self._fallback_for(request) is not None and self.spend_retry(request)
+        return not request.num_losses and self._find_fallback(request) is not None and self.spend_retry(request)
 
     def spend_retry(self, request: DeviceRequest) -> bool:
         """Charge the budget for a request that was sent before. False if the budget is used up."""
@@ -206,9 +213,9 @@ class Decider:
 
     # ------------------------------------------------------------ the controller and its reports
 
-    def _deciding_client(self, request_id: int) -> bytes | None:
+    def _find_deciding_client(self, request_id: int) -> bytes | None:
         """The client whose request this is, if it decides its requests."""
-        client = self._node.clients.get(client_of(request_id))
+        client = self._node.clients.get(extract_client(request_id))
         if client is not None and client.decides:
             return client.peer
         return None
@@ -234,9 +241,9 @@ class Decider:
         if self._feedback is not None:
             self._feedback.due_at_s = min(self._feedback.due_at_s, at_s)
 
-    def ended(self, request_id: int, outcome: Outcome, request: DeviceRequest | None = None) -> None:
+    def record_outcome(self, request_id: int, outcome: Outcome, request: DeviceRequest | None = None) -> None:
         """Give an outcome to the policy that had its request, and keep it for the next report. `request`: None if it was refused."""
-        client = self._node.clients.get(client_of(request_id))
+        client = self._node.clients.get(extract_client(request_id))
         if request is not None and request.policy is not None and request.origin is not None and request.origin.digest:
             request.policy.observe(request_id, outcome)
         if self._feedback is None or (client is not None and client.has_episode):
@@ -246,9 +253,11 @@ class Decider:
         if self._node.releases.rollout.candidate:
             self.report_at(self._reported_at_s + ROLLOUT_PERIOD_S)
         if request is None or request.origin is None:
-            self._feedback.add(ended_of(request_id, outcome, is_decided_once=False), None, 0.0)
+            self._feedback.add(summarise_outcome(request_id, outcome, is_decided_once=False), None, 0.0)
         else:
-            self._feedback.add(ended_of(request_id, outcome, is_decided_once=not request.num_losses), request.origin, request.asked_at_s)
+            self._feedback.add(
+                summarise_outcome(request_id, outcome, is_decided_once=not request.num_losses), request.origin, request.asked_at_s
+            )
 
     @property
     def view(self) -> PolicyView:
@@ -289,7 +298,7 @@ class Decider:
         out: list[Send | Chosen] = []
         while self._timeouts and self._timeouts[0][0] <= at_s:
             _, request_id = heapq.heappop(self._timeouts)
-            request = self._awaiting(request_id)
+            request = self._find_undecided(request_id)
             if request is not None and request.asked_at_s + self._budget_s <= at_s:  # else a later request has the same id
                 self._node.counters["decision_timeouts"] += 1
                 out.append(self._fall_back(request, "late_decision"))
@@ -301,16 +310,23 @@ class Decider:
             out += self._report(self._feedback, at_s, rest_s)
         return out
 
-    def _routes(self, at_s: float) -> tuple[RouteReport, ...]:
+    def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
         """Reports on the routes to the edges. Empty without a controller, which is their only reader."""
         if self._edges is not None and self._controller:
-            return self._edges.reports(at_s)
+            return self._edges.list_reports(at_s)
         return ()
 
     def _summarise_state(self, at_s: float) -> object:
         node = self._node
-        routes = [(route.edge, route.state) for route in self._routes(at_s)]
-        return len(node.telemetry(at_s)), self.view, node.releases.view, routes, node.condition.membership, set(node.condition.faults)
+        routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
+        return (
+            len(node.collect_telemetry(at_s)),
+            self.view,
+            node.releases.view,
+            routes,
+            node.condition.membership,
+            set(node.condition.faults),
+        )
 
     def _report(self, feedback: Feedback, at_s: float, rest_s: float) -> list[Send]:
         period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * rest_s)
@@ -330,7 +346,7 @@ class Decider:
             software=now.software,
             release=now.release,
             condition=now.condition,
-            routes=self._routes(at_s),
+            routes=self._report_routes(at_s),
         )
         for policy in self.policies.held:
             policy.read(report, at_s)

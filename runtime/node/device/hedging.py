@@ -23,7 +23,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.admission import compute_max_wait_s
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.task import Task
 
@@ -35,25 +35,25 @@ ANSWERING_S = 0.01
 """Time before the deadline at which a cascade stops waiting. Timers are late, and the answer must still reach the client."""
 
 
-def device_only(manifest: Manifest) -> Decision:
+def decide_device_only(manifest: Manifest) -> Decision:
     """The decision for the full variant on the device, with the last exit that it has."""
-    return _on_device(manifest, manifest.full_variant, manifest.largest_segment("device")[2])
+    return _decide_on_device(manifest, manifest.full_variant, manifest.find_largest_segment("device")[2])
 
 
-def backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:
-    """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies it is `device_only`."""
+def list_backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:
+    """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies: the whole network."""
     accuracies = {
-        _on_device(manifest, name, exit): accuracy
+        _decide_on_device(manifest, name, exit): accuracy
         for name, info in sorted(manifest.variants.items())
         for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
-        if exit <= device_only(manifest).exit and allowance.allows(manifest, _on_device(manifest, name, exit))
+        if exit <= decide_device_only(manifest).exit and allowance.allows(manifest, _decide_on_device(manifest, name, exit))
     }
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     backups: list[Decision] = []
     for each in sorted(times_s, key=lambda each: (-accuracies[each], times_s[each])):
         if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
             backups.append(each)
-    return tuple(backups) or (device_only(manifest),)
+    return tuple(backups) or (decide_device_only(manifest),)
 
 
 def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
@@ -64,12 +64,12 @@ def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int
     return len(times_s) - 1
 
 
-def _on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
+def _decide_on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
     end = manifest.exit_ends[exit]
     return Decision(model=manifest.model, variant=variant, cuts=(end, end), exit=exit)
 
 
-def hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> float:
+def choose_hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> float:
     """When the device should begin its backup; infinite if even the fastest backup would have to begin before the answer is overdue."""
     latest_s = expires_at_s - RESERVE * backup_s
     if expected_at_s < latest_s:
@@ -79,7 +79,7 @@ def hedge_at_s(expected_at_s: float, backup_s: float, expires_at_s: float) -> fl
 
 def may_begin(wait_s: float, backup_s: float, left_s: float) -> bool:
     """Whether the backup would be in time after this wait."""
-    return wait_s <= longest_wait_s(left_s - RESERVE * backup_s)
+    return wait_s <= compute_max_wait_s(left_s - RESERVE * backup_s)
 
 
 class Hedging:
@@ -93,43 +93,43 @@ class Hedging:
         self.next_tick_at_s = math.inf
         """The earliest time at which an answer can become overdue."""
 
-    def backup(self, task: Task, at_s: float) -> Decision:
+    def decide_backup(self, task: Task, at_s: float) -> Decision:
         """The decision with which the device computes a request that should have been answered from above."""
         if task.unsure is not None and task.decision is not None:
-            return _on_device(task.hosted.manifest, task.decision.variant, 0)
-        wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
-        return self._backups_of(task.hosted)[choose_backup(self._times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
+            return _decide_on_device(task.hosted.manifest, task.decision.variant, 0)
+        wait_s = self._node.scheduler.estimate_wait_s(task.tenant, at_s)
+        return self._get_backups(task.hosted)[choose_backup(self._estimate_times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
 
     def has_time(self, task: Task, at_s: float) -> bool:
         """Whether the device could still answer a request itself."""
-        wait_s = self._node.scheduler.expected_wait_s(task.tenant, at_s)
-        return may_begin(wait_s, self._times_s(task.hosted)[-1], task.expires_at_s - at_s)
+        wait_s = self._node.scheduler.estimate_wait_s(task.tenant, at_s)
+        return may_begin(wait_s, self._estimate_times_s(task.hosted)[-1], task.expires_at_s - at_s)
 
     def may_try(self, request: DeviceRequest, at_s: float) -> bool:
         """Whether the device should compute a refused request itself. If it is idle, an application's request needs no time reserve."""
         task = request.task
         if request.is_of_application and not self._node.scheduler.backlog_s(at_s):
-            return at_s + self._times_s(task.hosted)[-1] <= task.expires_at_s
+            return at_s + self._estimate_times_s(task.hosted)[-1] <= task.expires_at_s
         return self.has_time(task, at_s)
 
     def would_admit(self, task: Task, at_s: float) -> bool:
         """Whether the device's queue would accept the request with its fastest allowed decision."""
-        return self._node.scheduler.would_admit(task, self._backups_of(task.hosted)[-1], at_s)
+        return self._node.scheduler.would_admit(task, self._get_backups(task.hosted)[-1], at_s)
 
-    def _backups_of(self, hosted: HostedModel) -> tuple[Decision, ...]:
+    def _get_backups(self, hosted: HostedModel) -> tuple[Decision, ...]:
         allowance = hosted.allowance
         if (hosted.key, allowance) not in self._backups:
-            self._backups[hosted.key, allowance] = backup_decisions(hosted.manifest, allowance)
+            self._backups[hosted.key, allowance] = list_backup_decisions(hosted.manifest, allowance)
         return self._backups[hosted.key, allowance]
 
-    def _times_s(self, hosted: HostedModel) -> list[float]:
+    def _estimate_times_s(self, hosted: HostedModel) -> list[float]:
         scheduler = self._node.scheduler
-        return [scheduler.pace.last * scheduler.expected_s(hosted, decision) for decision in self._backups_of(hosted)]
+        return [scheduler.pace.last * scheduler.estimate_s(hosted, decision) for decision in self._get_backups(hosted)]
 
-    def sent(self, request: DeviceRequest, at_s: float) -> None:
+    def watch_sent(self, request: DeviceRequest, at_s: float) -> None:
         """Start to watch a request that was sent on the uplink. A request that came with its client's decision is not hedged."""
         task = request.task
-        up = self._node.peers.up_for(task)
+        up = self._node.peers.find_connection(task)
         if task.unsure is not None:
             self._watch(request, task.expires_at_s - ANSWERING_S)
             return
@@ -137,15 +137,15 @@ class Hedging:
             return
         backlogs_s = expect_backlogs(up, request, self._requests.values(), at_s)
         wait_s = up.wait_s(at_s) + sum(itertools.compress(backlogs_s, request.computes_on[1:]))
-        wait_s += up.link_views(at_s)[0].expect_answer_s(request.answer_bytes)
-        expected_at_s = at_s + wait_s + self._node.scheduler.time_above_s(task.hosted, task.decision, up)
-        self._watch(request, hedge_at_s(expected_at_s, self._times_s(task.hosted)[-1], task.expires_at_s))
+        wait_s += up.list_link_views(at_s)[0].expect_answer_s(request.answer_bytes)
+        expected_at_s = at_s + wait_s + self._node.scheduler.estimate_time_above_s(task.hosted, task.decision, up)
+        self._watch(request, choose_hedge_at_s(expected_at_s, self._estimate_times_s(task.hosted)[-1], task.expires_at_s))
 
     def _watch(self, request: DeviceRequest, until_s: float) -> None:
         request.hedge_at_s = until_s
         self.next_tick_at_s = min(self.next_tick_at_s, until_s)
 
-    def ended(self, request: DeviceRequest) -> None:
+    def stop_watching(self, request: DeviceRequest) -> None:
         """Stop watching a request that has ended, so that the device does not wake up for it."""
         if request.hedge_at_s == self.next_tick_at_s < math.inf:
             self.next_tick_at_s = min((each.hedge_at_s for each in self._requests.values()), default=math.inf)

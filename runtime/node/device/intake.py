@@ -6,7 +6,7 @@ import msgspec
 
 from drlctl.runtime.accounts import is_used_up
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Status, Submit, client_of
+from drlctl.runtime.messages import Status, Submit, extract_client
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.policies import Assigned
@@ -27,10 +27,10 @@ class Intake:
         self.streams = streams
         self._node = node
         self._max_in_flight = max_in_flight
-        self._shares = node.identity.tenancy.bounds(max_in_flight)
+        self._shares = node.identity.tenancy.compute_bounds(max_in_flight)
         self._answer_bytes: dict[tuple[str, WantsObjects], int] = {}
 
-    def refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
+    def find_refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
         """The status and the reason if the device refuses the request, else None. `assigned` is None if the model version is missing."""
         try:
             self._check(submit, payload, assigned)
@@ -45,7 +45,7 @@ class Intake:
             return "overload", "the device has used up goals.traffic_bytes for now"
         if len(self._node.pipeline.tasks) >= self._max_in_flight:
             return "overload", f"{self._max_in_flight} requests are in flight"
-        if (no_room := self._node.pipeline.no_room(submit.tenant, payload)) is not None:
+        if (no_room := self._node.pipeline.explain_no_room(submit.tenant, payload)) is not None:
             return "overload", no_room
         if not self._has_room(submit.tenant):
             self._node.counters["refused_tenant_full"] += 1
@@ -63,16 +63,16 @@ class Intake:
         manifest.check_tensors(next(iter(manifest.variants)), 0, payload.specs)
         if submit.wants_objects and not (manifest.is_detector and (manifest.is_file(payload.specs) or payload.specs == manifest.inputs)):
             raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
-        if self._node.identity.tenancy.lane(submit.tenant) not in self._shares:
+        if self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY:
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
         if submit.decision is not None:
-            check_decision(manifest, submit.decision, self._max_similarity(submit), self._node.counters)
+            check_decision(manifest, submit.decision, self._find_max_similarity(submit), self._node.counters)
 
-    def _max_similarity(self, submit: Submit) -> float:
+    def _find_max_similarity(self, submit: Submit) -> float:
         identity = self._node.identity
-        lane = identity.tenancy.lane(submit.tenant)
+        lane = identity.tenancy.choose_lane(submit.tenant)
         of_tenant = (tenant.max_similarity for tenant in identity.tenancy.tenants if tenant.name == lane)
         return min(self._node.limits.max_similarity, submit.max_similarity, *of_tenant)
 
@@ -80,7 +80,7 @@ class Intake:
         """Whether the tenant may have one more request in flight. Each has a share, as in the queue."""
         if len(self._shares) == 1:
             return True
-        return self._node.pipeline.usage.of(tenant).num_requests < self._shares[self._node.identity.tenancy.lane(tenant)]
+        return self._node.pipeline.usage.get_usage(tenant).num_requests < self._shares[self._node.identity.tenancy.choose_lane(tenant)]
 
     def accept(self, request_id: int, submit: Submit, event: Received, assigned: Assigned) -> DeviceRequest:
         """The request with this local id. Its task is in the node's pipeline, which enforces the deadline."""
@@ -103,7 +103,7 @@ class Intake:
             self._answer_bytes[kind] = expect_result_bytes(manifest, submit.wants_objects, self._node.down.bytes_of)
         stream = None
         if submit.stream:
-            stream = StreamName(client_of(request_id), submit.tenant, assigned.hosted.key, submit.stream, submit.wants_objects)
+            stream = StreamName(extract_client(request_id), submit.tenant, assigned.hosted.key, submit.stream, submit.wants_objects)
         return DeviceRequest(
             task=task,
             submit=submit,
@@ -114,11 +114,11 @@ class Intake:
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
             answer_bytes=self._answer_bytes[kind],
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
-            max_similarity=0.0 if is_used_up(self._ledger.balance.traffic) else self._max_similarity(submit),
+            max_similarity=0.0 if is_used_up(self._ledger.balance.traffic) else self._find_max_similarity(submit),
             stream=stream,
         )
 
-    def inspection(self, request: DeviceRequest) -> Inspect | None:
+    def plan_inspection(self, request: DeviceRequest) -> Inspect | None:
         """The instruction to inspect the input for the filter and the cache; None if neither needs it."""
         task = request.task
         if self.streams is not None and request.stream is not None and not task.fresh:
@@ -146,9 +146,9 @@ class Intake:
         self._node.pipeline.remove(request.task)
         return last
 
-    def answered(self, request: DeviceRequest, answer: ExitAnswer, outputs: Payload) -> None:
+    def keep_answer(self, request: DeviceRequest, answer: ExitAnswer, outputs: Payload) -> None:
         """Keep a frame's answer for later unchanged frames. An answer cached for a similar input is not kept, as its error would spread."""
         if self.streams is None or request.stream is None or request.filter_result is None:
             return
         if (answer.prediction is not None or outputs.frames) and request.task.reused != "cache-similar":
-            self.streams.processed(request.stream, request.filter_result, msgspec.structs.replace(answer, outputs=outputs))
+            self.streams.record_answer(request.stream, request.filter_result, msgspec.structs.replace(answer, outputs=outputs))

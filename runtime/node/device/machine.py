@@ -26,10 +26,10 @@ import msgspec
 
 from drlctl.runtime import accounts, messages
 from drlctl.runtime.energy.radio import Radio
-from drlctl.runtime.errors import unknown_name
-from drlctl.runtime.messages import JobView, Reason, StartEpisode, Status, StatusReport, Submit, Trends, Work, client_of, local_id
+from drlctl.runtime.errors import describe_unknown_name
+from drlctl.runtime.messages import JobView, Reason, StartEpisode, Status, StatusReport, Submit, Trends, Work, extract_client, make_local_id
 from drlctl.runtime.node.device.auditor import Auditor
-from drlctl.runtime.node.device.decider import Chosen, Decider, by_fallback
+from drlctl.runtime.node.device.decider import Chosen, Decider, mark_as_fallback
 from drlctl.runtime.node.device.hedging import Hedging
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.ledger import Ledger
@@ -172,9 +172,9 @@ class DeviceMachine:
 
     def _answer_manifest_query(self, peer: bytes, query: messages.ManifestQuery) -> Send:
         """Send the manifest of the version that the client's next request should use."""
-        hosted = self.decider.policies.next_model(query.model)
+        hosted = self.decider.policies.find_next_model(query.model)
         if hosted is None:
-            text = unknown_name("model", query.model, self.node.models.names)
+            text = describe_unknown_name("model", query.model, self.node.models.names)
             return Send(target="down", peer=peer, message=messages.Refused(request_id=query.request_id, message=text))
         return Send(target="down", peer=peer, message=messages.ManifestFound(request_id=query.request_id), payload=hosted.manifest_payload)
 
@@ -236,25 +236,25 @@ class DeviceMachine:
             self.ledger.charge_traffic(accounts.HEARTBEAT_BYTES)
         if isinstance(send.message, Work):
             request = self.requests[send.request_id]
-            self.outcomes.sent(request, send, at_s)
-            self.hedging.sent(request, at_s)
+            self.outcomes.charge_sending(request, send, at_s)
+            self.hedging.watch_sent(request, at_s)
         elif isinstance(send.message, messages.Ping):
-            self.outcomes.pinged(at_s)
+            self.outcomes.charge_heartbeat(at_s)
 
     # ------------------------------------------------------------ a request, step by step
 
     def _on_submit(self, event: Received, submit: Submit) -> Effects:
-        client = self.node.clients.asking(event.peer, 0, event.at_s)
-        request_id = local_id(client.number, submit.request_id)
+        client = self.node.clients.note_request(event.peer, 0, event.at_s)
+        request_id = make_local_id(client.number, submit.request_id)
         if request_id in self.requests:
             self.node.counters["duplicates"] += 1
             return []
         assigned = self.decider.policies.assign(submit.model, submit.version, takes_turns=not client.has_episode)
-        refusal = self.intake.refusal(submit, event.payload, assigned)
+        refusal = self.intake.find_refusal(submit, event.payload, assigned)
         if refusal is None or refusal[0] == "overload":
-            self.observer.arrived(event.at_s)
+            self.observer.count_arrival(event.at_s)
         if refusal is not None:
-            outcome = self.outcomes.refused(submit, *refusal, self._next_version(submit))
+            outcome = self.outcomes.record_refusal(submit, *refusal, self._find_next_version(submit))
             self._count(request_id, outcome)
             return [Send(target="down", peer=event.peer, message=outcome)]
         assert assigned is not None, "a request without a model is refused"
@@ -263,21 +263,21 @@ class DeviceMachine:
             assigned.policy.keep_to(assigned.hosted.manifest, assigned.hosted.allowance)
         request = self.requests[request_id] = self.intake.accept(request_id, submit, event, assigned)
         request.is_of_application = not client.has_episode
-        self.decider.accepted()
-        self.outcomes.accepted(request)
-        inspection = self.intake.inspection(request)
+        self.decider.earn_retry()
+        self.outcomes.assign_heartbeats(request)
+        inspection = self.intake.plan_inspection(request)
         if inspection is not None:
             return [inspection]
         return self._decide(request, event.at_s)
 
-    def _next_version(self, submit: Submit) -> str:
-        hosted = self.decider.policies.next_model(submit.model)
+    def _find_next_version(self, submit: Submit) -> str:
+        hosted = self.decider.policies.find_next_model(submit.model)
         if hosted is not None and submit.version not in ("", hosted.version):
             return hosted.version
         return ""
 
     def _on_inspected(self, event: Inspected) -> Effects:
-        task = self.node.pipeline.inspected(event)
+        task = self.node.pipeline.record_inspection(event)
         if task is None:
             return []
         if event.error:
@@ -297,7 +297,7 @@ class DeviceMachine:
         if request.is_of_application and self.hedging.hedges and self._waiting.keep(request, at_s):
             return []
         observation = self.observer.observe(request, self.job.view(at_s), at_s)
-        self.observer.asked(observation, at_s)
+        self.observer.update_trends(observation, at_s)
         return self.decider.decide(request, observation, at_s)
 
     def _carry_out(self, chosen: Chosen, at_s: float) -> Effects:
@@ -312,8 +312,8 @@ class DeviceMachine:
             return [
                 Lost(task, f"the device has no route {route!r}, only {', '.join(peer.label for peer in self.node.peers.routes) or 'none'}")
             ]
-        task.decision = decision = self.observer.routes.adapted(task, decision)
-        self.observer.decided(request, decision, at_s)
+        task.decision = decision = self.observer.routes.adapt_decision(task, decision)
+        self.observer.note_load(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
         if task.unsure is not None:
             pipeline.remove(task)
@@ -321,7 +321,7 @@ class DeviceMachine:
             return [Finished(task, task.unsure, 0)]
         if recalled := pipeline.recall(task, decision, 0, at_s):
             return [*tau, *recalled]
-        refusal = self.observer.late_above(request, decision, at_s)
+        refusal = self.observer.refuse_if_late_above(request, decision, at_s)
         if refusal is None or task.hosted.manifest.has_own_answer(decision):
             return [*tau, *pipeline.run(task, decision, at_s)]
         return [*tau, pipeline.withhold(task, refusal)]
@@ -362,7 +362,7 @@ class DeviceMachine:
         if lost.task.state == "overdue":  # the device computes it already
             return []
         if request.overdue is not None:  # but that has failed
-            self.outcomes.backup_ended(request, request.overdue, at_s)
+            self.outcomes.charge_backup(request, request.overdue, at_s)
             self.requests[lost.task.request_id] = request.overdue
             self.node.pipeline.hold(request.overdue.task)
             request.overdue.task.state = "above"
@@ -387,20 +387,20 @@ class DeviceMachine:
             return None
         self.node.counters["decided_again"] += 1
         self._begin_again(request, at_s)
-        backup = self.hedging.backup(task, at_s)
+        backup = self.hedging.decide_backup(task, at_s)
         if has_choice:
             chosen = self.decider.decide_alone(request, self.observer.observe(request, self.job.view(at_s), at_s), reason, backup)
             if not self.observer.routes.has_failed(request, chosen.decision):
                 return chosen
-        return by_fallback(request, backup, reason)
+        return mark_as_fallback(request, backup, reason)
 
     def _hedge(self, request: DeviceRequest, at_s: float) -> Chosen:
         self.node.counters["overdue"] += 1
         self._begin_again(request, at_s)
-        return by_fallback(request, self.hedging.backup(request.task, at_s), "overdue")
+        return mark_as_fallback(request, self.hedging.decide_backup(request.task, at_s), "overdue")
 
     def _begin_again(self, request: DeviceRequest, at_s: float) -> None:
-        self.outcomes.lost(request, at_s)
+        self.outcomes.charge_lost_work(request, at_s)
         request.num_losses += 1
         request.first_decision = request.first_decision or request.task.decision
         request.clear_load()
@@ -423,7 +423,7 @@ class DeviceMachine:
             if answer is None:  # the device goes on computing
                 self.node.pipeline.hold(request.task)
                 return []
-            self.outcomes.backup_ended(request, request.overdue, at_s)
+            self.outcomes.charge_backup(request, request.overdue, at_s)
             cancelled = self.node.scheduler.cancel(request.task)
             request = request.overdue
         if answer is None and task.unsure is not None and finished.logits is not task.unsure:
@@ -442,7 +442,7 @@ class DeviceMachine:
         if answer is None:
             return [self._answer(request, "internal", "the exit's answer has the wrong type or shape, or is not finite", at_s)]
         self.node.cache.keep(task, finished.logits, finished.exit, at_s)
-        self.intake.answered(request, answer, outputs)
+        self.intake.keep_answer(request, answer, outputs)
         self._auditor.sample(request, finished.logits)
         return [*cancelled, self._answer(request, "ok", "", at_s, answer, outputs)]
 
@@ -457,10 +457,10 @@ class DeviceMachine:
     ) -> Send:
         task = request.task
         del self.requests[task.request_id]
-        self.hedging.ended(request)
+        self.hedging.stop_watching(request)
         self._standby.forget(task.request_id)
         self._used_at_s = at_s
-        outcome = self.outcomes.ended(request, status, message, answer, self._next_version(request.submit), at_s)
+        outcome = self.outcomes.record_end(request, status, message, answer, self._find_next_version(request.submit), at_s)
         if task.decision is not None:
             self.observer.sizes.record(task.hosted, task.decision, *outcome.link_bytes)
         self._count(task.request_id, outcome, request)
@@ -468,11 +468,11 @@ class DeviceMachine:
 
     def _count(self, request_id: int, outcome: messages.Outcome, request: DeviceRequest | None = None) -> None:
         """Charge and report an ended request. On a site, the misses of an experiment are not the application's."""
-        client = self.node.clients.get(client_of(request_id))
+        client = self.node.clients.get(extract_client(request_id))
         accounts.spend(self.ledger.balance.energy, outcome.energy_joules)
         if outcome.status != "bad_input" and not (client and client.has_episode and self.node.releases.present.ref):
             accounts.count_request(self.ledger.balance, outcome.status != "ok")
-        self.decider.ended(request_id, outcome, request)
+        self.decider.record_outcome(request_id, outcome, request)
 
     # ------------------------------------------------------------ audits
 
@@ -510,7 +510,7 @@ class DeviceMachine:
         client = self.node.clients.find(event.peer, start.client)
         client.has_episode = True
         client.decides = start.decides
-        dropped = [request for request_id, request in self.requests.items() if client_of(request_id) == client.number]
+        dropped = [request for request_id, request in self.requests.items() if extract_client(request_id) == client.number]
         failures = [self._answer(request, "peer_lost", "dropped: a new episode begins", event.at_s) for request in dropped]
         if self.intake.streams is not None:
             self.intake.streams.forget(client.number)
@@ -567,12 +567,12 @@ class DeviceMachine:
         report = self.node.status(request_id, at_s)
         return msgspec.structs.replace(
             report,
-            counters={**report.counters, **(self.intake.streams.counters() if self.intake.streams is not None else {})},
+            counters={**report.counters, **(self.intake.streams.get_counters() if self.intake.streams is not None else {})},
             decisions=self.outcomes.totals.decisions(),
-            latencies=self.outcomes.totals.latencies(),
+            latencies=self.outcomes.totals.count_latencies(),
             drift=self.decider.drift,
             goals=self.decider.view_goals(at_s),
             policy=self.decider.view,
-            edges=self._edges.views() if self._edges is not None else (),
-            routes=self._edges.reports(at_s) if self._edges is not None else (),
+            edges=self._edges.list_views() if self._edges is not None else (),
+            routes=self._edges.list_reports(at_s) if self._edges is not None else (),
         )

@@ -10,7 +10,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.answers import best_class, has_declared_types, is_answer
+from drlctl.runtime.inference.answers import find_best_class, has_declared_types, is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.messages import (
     LATENCY_BOUNDS_S,
@@ -23,7 +23,7 @@ from drlctl.runtime.messages import (
     Span,
     Status,
     Submit,
-    request_id_of,
+    extract_request_id,
 )
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
@@ -49,7 +49,7 @@ def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) ->
         return None
     if not is_answer(manifest, variant, exit, tensors):
         return None
-    prediction, confidence = best_class(manifest, tensors) or (None, None)
+    prediction, confidence = find_best_class(manifest, tensors) or (None, None)
     return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
 
 
@@ -82,12 +82,12 @@ class Outcomes:
         self._radio = radio
         self._heartbeat_joules = 0.0
 
-    def pinged(self, at_s: float) -> None:
+    def charge_heartbeat(self, at_s: float) -> None:
         """Account for the radio energy of a heartbeat, which wakes the radio or keeps it awake."""
         if self._radio.power.radio_states.has_memory:
             self._heartbeat_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
 
-    def accepted(self, request: DeviceRequest) -> None:
+    def assign_heartbeats(self, request: DeviceRequest) -> None:
         """Charge an accepted request with the energy of the heartbeats since the previous request, whatever its decision."""
         request.spent_joules += self._heartbeat_joules
         self._heartbeat_joules = 0.0
@@ -97,21 +97,21 @@ class Outcomes:
         self._radio.restart()
         self._heartbeat_joules = 0.0
 
-    def sent(self, request: DeviceRequest, send: Send, at_s: float) -> None:
+    def charge_sending(self, request: DeviceRequest, send: Send, at_s: float) -> None:
         """Charge a request with the radio energy for sending its work, and note the server that gets it."""
-        above = self._node.peers.of(request.task)
+        above = self._node.peers.find_peer(request.task)
         request.sent_to = above.label if above is not None else ""
         request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=send.num_bytes, duration_s=send.sending_s))
 
-    def lost(self, request: DeviceRequest, at_s: float) -> None:
+    def charge_lost_work(self, request: DeviceRequest, at_s: float) -> None:
         """Charge a request with the energy that it has used so far, before it is decided again."""
-        request.spent_joules = self.measure_joules(request, at_s) - self._power.above_idle_joules(request.task.inspect_s)
+        request.spent_joules = self.measure_joules(request, at_s) - self._power.compute_above_idle_joules(request.task.inspect_s)
 
-    def backup_ended(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
+    def charge_backup(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
         """Charge the `overdue` request with the energy of its backup, which has failed or is too late to give the answer."""
-        overdue.spent_joules += self._power.above_idle_joules(_busy_s(request.task, at_s))
+        overdue.spent_joules += self._power.compute_above_idle_joules(_measure_busy_s(request.task, at_s))
 
-    def refused(self, submit: Submit, status: Status, message: str, next_version: str) -> Outcome:
+    def record_refusal(self, submit: Submit, status: Status, message: str, next_version: str) -> Outcome:
         """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it."""
         self._node.counters["outdated" if next_version and status == "bad_input" else f"failed_{status}"] += 1
         return Outcome(
@@ -126,7 +126,7 @@ class Outcomes:
             next_deadline_s=self._node.limits.deadline_s,
         )
 
-    def ended(
+    def record_end(
         self, request: DeviceRequest, status: Status, message: str, answer: ExitAnswer | None, next_version: str, at_s: float
     ) -> Outcome:
         """Count an accepted request that has ended, and build its outcome."""
@@ -135,13 +135,13 @@ class Outcomes:
         if task.answered_at_s:
             request.spent_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=task.returned_bytes, direction="down"))
         edge, cloud = (*task.upstream_spans, NO_SPAN, NO_SPAN)[:2]
-        above = node.peers.of(task)
+        above = node.peers.find_peer(task)
         memory = above.connection.memory_bytes() if above is not None else {}
         latency_s = request.submit.waited_s + at_s - task.arrived_at_s
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         self.totals.add(request, status, latency_s)
         return Outcome(
-            request_id=request_id_of(task.request_id),
+            request_id=extract_request_id(task.request_id),
             status=status,
             message=message,
             decision=task.decision,
@@ -149,7 +149,7 @@ class Outcomes:
             decided_by=request.decided_by,
             latency_s=latency_s,
             deadline_s=request.submit.deadline_s,
-            breakdown=_breakdown(request, edge, cloud, at_s),
+            breakdown=_break_down_latency(request, edge, cloud, at_s),
             exit=answer.exit if answer is not None else None,
             prediction=answer.prediction if answer is not None else None,
             confidence=answer.confidence if answer is not None else None,
@@ -171,10 +171,10 @@ class Outcomes:
     def measure_joules(self, request: DeviceRequest, at_s: float) -> float:
         """Energy for the request until `at_s`. A computation that continues after the deadline counts until the deadline."""
         task = request.task
-        return self._power.above_idle_joules(_busy_s(task, at_s) + task.inspect_s) + request.spent_joules
+        return self._power.compute_above_idle_joules(_measure_busy_s(task, at_s) + task.inspect_s) + request.spent_joules
 
 
-def _busy_s(task: Task, at_s: float) -> float:
+def _measure_busy_s(task: Task, at_s: float) -> float:
     """Time of the task's computation on the device. The rows of a batch share its duration."""
     until_s = task.computed_at_s or min(at_s, task.expires_at_s)
     if task.started_at_s:
@@ -190,14 +190,14 @@ def _is_right(request: DeviceRequest, answer: ExitAnswer | None) -> bool | None:
     return request.submit.label == (classes[answer.prediction] if answer.prediction < len(classes) else str(answer.prediction))
 
 
-def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> Breakdown:
+def _break_down_latency(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> Breakdown:
     """Divide the latency of a request into parts that do not overlap.
 
     Other hosts report only durations. The time on a link is the wait for the answer minus the dwell of the node that answered.
     For a failed request, parts that it did not reach are 0.
     """
     task = request.task
-    marks = _device_marks(request, at_s)
+    marks = _measure_device_parts(request, at_s)
     return Breakdown(
         client_s=request.submit.waited_s,
         preprocess_s=marks["preprocess"],
@@ -205,20 +205,20 @@ def _breakdown(request: DeviceRequest, edge: Span, cloud: Span, at_s: float) -> 
         queue_s=(marks["queue"], edge.queue_s, cloud.queue_s),
         compute_s=(max(0.0, marks["compute"] - task.codec_s), edge.compute_s, cloud.compute_s),
         codec_s=(task.codec_s, edge.codec_s, cloud.codec_s),
-        serialise_s=(marks["serialise"], _rest_s(edge), _rest_s(cloud)),
+        serialise_s=(marks["serialise"], _compute_rest_s(edge), _compute_rest_s(cloud)),
         transfer_s=(marks["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
         postprocess_s=marks["postprocess"],
         reuse_s=(task.reuse_s, edge.reuse_s, cloud.reuse_s),
     )
 
 
-def _rest_s(span: Span) -> float:
+def _compute_rest_s(span: Span) -> float:
     """The time that a node spent on handling messages: its dwell time minus all other known parts."""
     known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s
     return span.dwell_s - known_s
 
 
-def _device_marks(request: DeviceRequest, at_s: float) -> dict[str, float]:
+def _measure_device_parts(request: DeviceRequest, at_s: float) -> dict[str, float]:
     """Durations of the device's own parts of a request's latency, by name. Each part ends where the next one begins."""
     task = request.task
     instants = [("reuse", task.inspected_at_s)] if task.inspected_at_s else []
@@ -276,6 +276,6 @@ class EndedRequests:
             for (model, variant, exit, computes_on, decided_by, status), number in self._kinds.items()
         )
 
-    def latencies(self) -> LatencyCounts:
+    def count_latencies(self) -> LatencyCounts:
         """The histogram and the sum of the latencies of successful requests."""
         return LatencyCounts(numbers=tuple(self._latencies), total_s=self._total_s)

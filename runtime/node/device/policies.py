@@ -38,7 +38,7 @@ class Policies:
 
         `version`: empty for any. Without `takes_turns`, the request is no part of a trial.
         """
-        due, turn = self._due() if takes_turns else (self._releases.present, None)
+        due, turn = self._find_due() if takes_turns else (self._releases.present, None)
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)
@@ -48,9 +48,9 @@ class Policies:
                 return Assigned(hosted, release.policies.get(model), None)
         return None
 
-    def next_model(self, model: str) -> HostedModel | None:
+    def find_next_model(self, model: str) -> HostedModel | None:
         """The version that the next request for a model should have; None for an unknown model."""
-        return self._due()[0].models.get(model)
+        return self._find_due()[0].models.get(model)
 
     @property
     def present(self) -> Mapping[str, DevicePolicy]:
@@ -62,7 +62,7 @@ class Policies:
         """All policies that are ready. Releases share one that has not changed."""
         return {policy for release in self._releases.held for policy in release.policies.values()}
 
-    def _due(self) -> tuple[HeldRelease, int | None]:
+    def _find_due(self) -> tuple[HeldRelease, int | None]:
         """The release whose turn it is, and the number of that turn."""
         releases = self._releases
         turn = releases.rollout.turn

@@ -107,7 +107,7 @@ def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable
 def check_decision(manifest: Manifest, decision: Decision, max_similarity: float, counters: Counter[str]) -> None:
     """Raise InvalidInput if the request's model cannot carry out the decision, or if it sends more than the request allows."""
     manifest.check(decision)
-    similarity = manifest.similarity(decision) if max_similarity < 1 else 0.0
+    similarity = manifest.get_similarity(decision) if max_similarity < 1 else 0.0
     if similarity > max_similarity:
         counters["over_max_similarity"] += 1
         raise InvalidDecision(

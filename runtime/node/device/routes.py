@@ -11,12 +11,12 @@ from drlctl.runtime import routes
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import TIERS, Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
 from drlctl.runtime.messages.telemetry import NO_CONTENTION
-from drlctl.runtime.node.device.hedging import device_only
+from drlctl.runtime.node.device.hedging import decide_device_only
 from drlctl.runtime.node.device.request import DeviceRequest, expect_backlogs
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.contention import contention_of
+from drlctl.runtime.protocol.peers.contention import compute_contention
 from drlctl.runtime.protocol.peers.table import Peer
 from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.topology import Topology
@@ -47,7 +47,7 @@ class Routes:
         """Give a request its route. Returns the view of it, and those of all routes if there are several."""
         task = request.task
         peers = self._node.peers.routes
-        failing = [peer.breakers.avoided(at_s) for peer in peers]
+        failing = [peer.breakers.list_avoided(at_s) for peer in peers]
         views = [self._view(peer, request, avoided, at_s) for peer, avoided in zip(peers, failing, strict=True)]
         if len(views) < 2:
             task.route = peers[0].name if self._chooses and peers else None
@@ -55,7 +55,7 @@ class Routes:
         reachable = [index for index, view in enumerate(views) if view.edge.reachable]
         reachable = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
         working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
-        router = self._router_for(request)
+        router = self._get_router(request)
         known = {index: self._route(peers[index], views[index]) for index in working}
         best = working[min(range(len(working)), key=lambda place: routes.score(router, known[working[place]], place, len(working)))]
         routes.note_choice(router, known[best])
@@ -78,68 +78,68 @@ class Routes:
     def exclude(self, request: DeviceRequest) -> bool:
         """Keep a request away from the server that has refused or failed it. Returns whether there is another one."""
         task = request.task
-        if (peer := self._node.peers.of(task)) is None:
+        if (peer := self._node.peers.find_peer(task)) is None:
             return False
         request.failed_on += ((peer.name, task.last_server),)
         return _may_pass_by(peer.connection, request) or task.last_server == "cloud" or bool(self._node.peers.further)
 
     def has_failed(self, request: DeviceRequest, decision: Decision) -> bool:
         """Whether a decision computes on an edge that has refused or failed this request."""
-        peer = self._node.peers.of(request.task)
+        peer = self._node.peers.find_peer(request.task)
         return peer is not None and decision.cuts[0] < decision.cuts[1] and (peer.name, "edge") in request.failed_on
 
     def judge(self, request: DeviceRequest, task: Task, at_s: float, *, is_valid: bool) -> None:
         """Tell the breakers of a request's answer. If the device's own is invalid too, the input was to blame and not the server."""
         peers = self._node.peers
-        if task.answered_at_s and (peer := peers.of(task)) is not None:
+        if task.answered_at_s and (peer := peers.find_peer(task)) is not None:
             if is_valid:
                 has_passed_by = task.decision is not None and task.decision.cuts[0] == task.decision.cuts[1]
-                peer.breakers.answered(TIERS[1 + has_passed_by : 1 + len(task.upstream_spans)])
+                peer.breakers.note_answer(TIERS[1 + has_passed_by : 1 + len(task.upstream_spans)])
             elif request.submit.decision is None:
-                peer.breakers.failed(task.last_server, at_s)
+                peer.breakers.note_failure(task.last_server, at_s)
         elif not is_valid:
             for name, tier in request.failed_on:
                 if name in peers.by_name:
-                    peers.by_name[name].breakers.answered([tier])
+                    peers.by_name[name].breakers.note_answer([tier])
 
     def is_direct(self, task: Task) -> bool:
         """Whether a task's route leads straight to the cloud."""
-        up = self._node.peers.up_for(task)
+        up = self._node.peers.find_connection(task)
         return up is not None and up.leads_to_cloud
 
-    def adapted(self, task: Task, decision: Decision) -> Decision:
+    def adapt_decision(self, task: Task, decision: Decision) -> Decision:
         """The decision for a task's route. On the direct one, the cloud also computes the stages of the edge."""
         p, q = decision.cuts
         if p < q and self.is_direct(task):
             return replace(decision, cuts=(p, p))
         return decision
 
-    def offloads(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
+    def note_offload(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
         """Note an offloaded request. After a pause, its edge counts as lost if it is silent for longer than the request can wait."""
         task = request.task
-        up = self._node.peers.up_for(task)
+        up = self._node.peers.find_connection(task)
         if up is not None and up.heartbeat.is_unconfirmed:
-            heartbeat.confirm_within(up.heartbeat, up.estimate, self._spare_s(task, at_s) / SAFETY, at_s)
+            heartbeat.confirm_within(up.heartbeat, up.estimate, self._estimate_spare_s(task, at_s) / SAFETY, at_s)
         if self._router is not None:
-            slowdowns = {node.tier: node.slowdown(task.hosted.version) for node in self._node.speeds}
+            slowdowns = {node.tier: node.get_slowdown(task.hosted.version) for node in self._node.speeds}
             tiers: tuple[Tier, ...] = ("edge", "cloud")
             edge_s, cloud_s = (task.hosted.manifest.expected_s(decision, tier) * (slowdowns.get(tier) or 1.0) for tier in tiers)
             if up is not None and up.leads_to_cloud:
-                edge_s = cloud_s / self._time_factor(up.last_telemetry[0], task)
+                edge_s = cloud_s / self._compute_time_factor(up.last_telemetry[0], task)
                 cloud_s = 0.0
             routes.note_request(self._router.usual, request.uplink_bytes, edge_s, request.wan_bytes, cloud_s)
 
-    def _router_for(self, request: DeviceRequest) -> routes.Router:
+    def _get_router(self, request: DeviceRequest) -> routes.Router:
         if self._router is None:
             topology = self._topology
             name = self._node.identity.name
-            self._router = routes.new_router(topology.routing, name, topology.num_devices, request.submit.deadline_s)
+            self._router = routes.make_router(topology.routing, name, topology.num_devices, request.submit.deadline_s)
         return self._router
 
     def _route(self, peer: Peer, view: RouteView) -> routes.Route:
         return routes.Route(
-            edge=routes.leg_of(view.uplink, view.edge.backlog_s, view.edge.time_factor),
-            cloud=routes.leg_of(view.wan, 0.0, 1.0),
+            edge=routes.make_leg(view.uplink, view.edge.backlog_s, view.edge.time_factor),
+            cloud=routes.make_leg(view.wan, 0.0, 1.0),
             reaches_cloud=view.cloud.reachable,
             is_direct=peer.connection.leads_to_cloud,
             cores=max(view.edge.cores, 1) * view.edge.batch_gain,
@@ -162,8 +162,8 @@ class Routes:
                 wan_bytes += other.wan_bytes
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
-        uplink, wan = (*up.link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
-        avoided = self._avoided(up, request, failing, at_s)
+        uplink, wan = (*up.list_link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
+        avoided = self._list_avoided(up, request, failing, at_s)
         backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
         failed = [tier for name, tier in request.failed_on if name == up.name]
         if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # the edge is shown as full, so its cloud stays allowed
@@ -171,13 +171,15 @@ class Routes:
         else:
             avoided = avoided + failed
         known = {
-            node.tier: replace(node, backlog_s=backlogs_s.get(node.tier, 0.0)) for node in up.telemetry(at_s) if node.tier not in avoided
+            node.tier: replace(node, backlog_s=backlogs_s.get(node.tier, 0.0))
+            for node in up.get_telemetry(at_s)
+            if node.tier not in avoided
         }
         if up.leads_to_cloud:
             known = {"edge": known["cloud"]} if "cloud" in known else {}
             on_edge = in_cloud
-        edge = self._edge_view(known["edge"], on_edge, task) if "edge" in known else UNKNOWN_NODE
-        cloud = node_view(known["cloud"], in_cloud) if "cloud" in known else UNKNOWN_NODE
+        edge = self._view_edge(known["edge"], on_edge, task) if "edge" in known else UNKNOWN_NODE
+        cloud = make_node_view(known["cloud"], in_cloud) if "cloud" in known else UNKNOWN_NODE
         return RouteView(
             name=peer.label,
             edge=edge,
@@ -185,24 +187,24 @@ class Routes:
             uplink=uplink,
             wan=replace(wan, outstanding_bytes=wan_bytes),
             neighbours_load=up.others_load,
-            contention=_contention(up, edge, cloud, wan) if any(up.others_shares) else NO_CONTENTION,
+            contention=_estimate_contention(up, edge, cloud, wan) if any(up.others_shares) else NO_CONTENTION,
             num_other_devices=up.num_others,
         )
 
-    def _edge_view(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
+    def _view_edge(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
         if self._node.peers.further or self._topology.edges or edge.batch_gain > 1:
-            return node_view(edge, num_own, self._time_factor(edge, task), edge.cores)
-        return node_view(edge, num_own)
+            return make_node_view(edge, num_own, self._compute_time_factor(edge, task), edge.cores)
+        return make_node_view(edge, num_own)
 
-    def _time_factor(self, server: NodeTelemetry, task: Task) -> float:
+    def _compute_time_factor(self, server: NodeTelemetry, task: Task) -> float:
         """A server's time factor relative to the home edge, because a cost model that follows reported speeds has those of that edge."""
         home = (*self._node.speeds, server)[1]
-        factor = server.time_factor_to(home, task.hosted.version)
+        factor = server.compute_time_factor(home, task.hosted.version)
         if server.tier == "cloud":
-            return factor * cloud_time_factor(task.hosted.manifest)
+            return factor * compute_cloud_time_factor(task.hosted.manifest)
         return factor
 
-    def _avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
+    def _list_avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
         """The tiers to avoid: those with another version of the model, and doubtful ones if the device itself could answer in time.
 
         A tier is doubtful if it has failed lately, like those in `avoided`. After a pause all tiers are doubtful, unless there is time to
@@ -210,24 +212,28 @@ class Routes:
         """
         task = request.task
         if avoided or up.heartbeat.is_unconfirmed:
-            spare_s = self._spare_s(task, at_s)
+            spare_s = self._estimate_spare_s(task, at_s)
             if spare_s < 0:
                 avoided = []
-            elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.patience_s(up.heartbeat, up.estimate):
+            elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.compute_patience_s(up.heartbeat, up.estimate):
                 avoided = avoided if self._would_hedge(up, request, at_s) else ["edge", "cloud"]
-        other = up.other_version(task.model, task.hosted.version, with_cloud=True)
+        other = up.find_other_version(task.model, task.hosted.version, with_cloud=True)
         return avoided if other is None else [*avoided, other.tier, "cloud"]  # the way to the cloud leads through the edge
 
     def _would_hedge(self, up: Connection, request: DeviceRequest, at_s: float) -> bool:
         """Whether the device has time to wait for a round trip with the input, and then to compute."""
-        round_trip_s = up.sending_s(request.task.input_bytes, at_s) + 2 * up.estimate.delay_s
-        return self._topology.hedge and request.is_of_application and self._spare_s(request.task, at_s, SAFETY) > SAFETY * round_trip_s
+        round_trip_s = up.estimate_sending_s(request.task.input_bytes, at_s) + 2 * up.estimate.delay_s
+        return (
+            self._topology.hedge
+            and request.is_of_application
+            and self._estimate_spare_s(request.task, at_s, SAFETY) > SAFETY * round_trip_s
+        )
 
-    def _spare_s(self, task: Task, at_s: float, slowdown: float = 1.0) -> float:
+    def _estimate_spare_s(self, task: Task, at_s: float, slowdown: float = 1.0) -> float:
         """The time that would be left if the device computed the whole network now."""
         scheduler = self._node.scheduler
-        alone_s = slowdown * scheduler.pace.usual * scheduler.expected_s(task.hosted, device_only(task.hosted.manifest))
-        return task.expires_at_s - at_s - alone_s - scheduler.expected_wait_s(task.tenant, at_s)
+        alone_s = slowdown * scheduler.pace.usual * scheduler.estimate_s(task.hosted, decide_device_only(task.hosted.manifest))
+        return task.expires_at_s - at_s - alone_s - scheduler.estimate_wait_s(task.tenant, at_s)
 
 
 def _may_pass_by(up: Connection, request: DeviceRequest) -> bool:
@@ -235,7 +241,7 @@ def _may_pass_by(up: Connection, request: DeviceRequest) -> bool:
     return request.is_of_application and len(up.last_telemetry) > 1
 
 
-def cloud_time_factor(manifest: Manifest) -> float:
+def compute_cloud_time_factor(manifest: Manifest) -> float:
     """The full model's expected time in the cloud, divided by its time on an edge. They differ only in the simulators' manifests."""
     whole = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1)
     edge_s = manifest.expected_s(replace(whole, cuts=(0, manifest.num_stages)), "edge")
@@ -245,7 +251,7 @@ def cloud_time_factor(manifest: Manifest) -> float:
     return 1.0
 
 
-def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:
+def make_node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores: int = 0) -> NodeView:
     """The view of a node that has sent this report."""
     return NodeView(
         backlog_s=node.backlog_s, num_waiting=node.num_waiting, num_own=num_own, age_s=node.age_s,
@@ -253,7 +259,9 @@ def node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, cores
     )  # fmt: skip
 
 
-def _contention(up: Connection, edge: NodeView, cloud: NodeView, wan: LinkView) -> tuple[float, float, float]:
+def _estimate_contention(up: Connection, edge: NodeView, cloud: NodeView, wan: LinkView) -> tuple[float, float, float]:
     edge_share, cloud_share = (*up.others_shares, 0.0)[:2]
     edge_jobs, cloud_jobs = (*(node.mean_jobs for node in up.last_telemetry), 0.0, 0.0)[:2]
-    return contention_of(edge_share, cloud_share, edge_jobs, wan.mean_jobs, cloud_jobs, max(0, edge.num_waiting), max(0, cloud.num_waiting))
+    return compute_contention(
+        edge_share, cloud_share, edge_jobs, wan.mean_jobs, cloud_jobs, max(0, edge.num_waiting), max(0, cloud.num_waiting)
+    )

@@ -79,6 +79,6 @@ class Standby:
         task = request.task
         assert task.decision is not None, "a request is refused after its decision"
         on_edge = replace(task.decision, cuts=(0, task.hosted.manifest.end(task.decision)))
-        link_s = up.wait_s(at_s) + up.sending_s(request.uplink_bytes or task.input_bytes, at_s)
+        link_s = up.wait_s(at_s) + up.estimate_sending_s(request.uplink_bytes or task.input_bytes, at_s)
         backlog_s = expect_backlogs(up, request, self._requests.values(), at_s)[0]
-        return at_s + max(link_s, backlog_s) + self._node.scheduler.time_above_s(task.hosted, on_edge, up) < task.expires_at_s
+        return at_s + max(link_s, backlog_s) + self._node.scheduler.estimate_time_above_s(task.hosted, on_edge, up) < task.expires_at_s

@@ -62,7 +62,7 @@ class WaitingRoom:
 
     def _must_wait(self, request: DeviceRequest, at_s: float) -> bool:
         servers = [peer.connection for peer in self._node.peers.routes]
-        if at_s >= find_end_s(request) or any(server.takes_work and server.overdue_s(at_s) < STALL_S for server in servers):
+        if at_s >= find_end_s(request) or any(server.takes_work and server.compute_overdue_s(at_s) < STALL_S for server in servers):
             return False
         is_short_outage = any(server.last_telemetry and at_s - server.heartbeat.heard_at_s < LONG_OUTAGE_S for server in servers)
         return is_short_outage and not self._hedging.would_admit(request.task, at_s)

@@ -20,20 +20,20 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidTensor, Malf
 from drlctl.runtime.host.durations import BusyTime, ShortestDurations, SmoothedDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.answers import is_answer
-from drlctl.runtime.inference.batching import affine_batch_s
+from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.inference.speed import Timing
-from drlctl.runtime.messages import client_of
+from drlctl.runtime.messages import extract_client
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload, Unpacked, pack, unpack
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 QUICK_S = 2e-3
 """Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
@@ -93,12 +93,12 @@ class ComputeWorker:
 
     def submit(self, job: Job) -> None:
         """Pass a job to the thread of its worker. The result appears in `done`."""
-        worker = _first(job).worker
+        worker = _get_first_row(job).worker
         self.cancellations[worker] = Cancellation()
         self._threads[worker].submit(job)
 
     def _perform_submitted(self, job: Job) -> Done:
-        with self.cancellations[_first(job).worker]:
+        with self.cancellations[_get_first_row(job).worker]:
             return self.perform(job)
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class ComputeWorker:
         first = rows[0]
         if first.slowdown > 1:
             return False
-        if self._runs.expected_s(_segment(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
+        if self._runs.estimate_s(_make_segment_key(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
             return False
         engine = self._engines[first.model]
         if engine.backend is not None:
@@ -131,9 +131,9 @@ class ComputeWorker:
                 return self.compute_batch(job)
             return self.compute(job)
 
-    def busy_s(self) -> float:
+    def get_busy_s(self) -> float:
         """Time so far in which at least one job ran. Safe to call from any thread."""
-        return self._busy.total_s()
+        return self._busy.measure_total_s()
 
     def compute(self, job: Run) -> Computed:
         """Decode, compute and encode on the caller's thread. On emulated tiers this takes the tier's time."""
@@ -178,15 +178,15 @@ class ComputeWorker:
             is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
             self._meter.add(engine, first.variant, stages, decodings[0], is_alone=first.is_alone, is_whole=is_whole)
         payloads = [
-            self._pack_answer(row, exit, tensors) if exit is not None else self._passed_on(row, tensors)
+            self._pack_answer(row, exit, tensors) if exit is not None else self._pack_for_next(row, tensors)
             for row, tensors in zip(rows, outputs, strict=True)
         ]
-        codecs_s = list(map(_codec_s, rows, unpacked, payloads))
+        codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
-        self._runs.add(_segment(first, len(rows)), time.perf_counter() - started_at_s)
+        self._runs.add(_make_segment_key(first, len(rows)), time.perf_counter() - started_at_s)
         overran = False
         if first.slowdown > 1:
-            least_s = sum(map(self._least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
+            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
             codec_s = max(codec_s, first.slowdown * least_s)
             emulated_s = first.slowdown * (reference_s + least_s)
             overran = time.perf_counter() - started_at_s >= emulated_s
@@ -224,7 +224,7 @@ class ComputeWorker:
         except InvalidTensor as exc:  # the request is not to blame
             raise SystemFailure(str(exc)) from exc
 
-    def _passed_on(self, job: Run, tensors: Sequence[np.ndarray]) -> Payload:
+    def _pack_for_next(self, job: Run, tensors: Sequence[np.ndarray]) -> Payload:
         """The payload for the next node. The next model of a task gets a picture file as it came, unless the codec is for pictures."""
         manifest = self._engines[job.model].manifest
         if manifest.models and manifest.is_file(job.payload.specs) and not is_for_pictures(job.codec):
@@ -233,10 +233,10 @@ class ComputeWorker:
 
     def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
         engine = self._engines[job.model]
-        threaded = engine.threaded(job.variant) if job.is_alone else None
+        threaded = engine.get_threaded(job.variant) if job.is_alone else None
         if threaded is None:
             return _run_on(engine, job, inputs, fixed_fraction)
-        choice = self._choices[_segment(job, len(inputs))]
+        choice = self._choices[_make_segment_key(job, len(inputs))]
         is_threaded = choice.is_threaded()
         started_at_s = time.perf_counter()
         result = _run_on(threaded if is_threaded else engine, job, inputs, fixed_fraction)
@@ -249,19 +249,17 @@ class ComputeWorker:
             return tensors, NOT_DECODED
         manifest = self._engines[job.model].manifest
         (file,) = tensors
-        if manifest.pictures is None or not manifest.is_input(job.start) or not manifest.is_file((spec_of(file),)):
+        if manifest.pictures is None or not manifest.is_input(job.start) or not manifest.is_file((make_tensor_spec(file),)):
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
         picture = manifest.decode(file)
-        return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.reference_s(file.size))
+        return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.estimate_reference_s(file.size))
 
-    def _least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
+    def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
-        if took_s:
-            again = lambda: _codec_s(job, unpack(job.payload), pack(tensors, payload.codec))
-        else:
-            again = None
-        return self._codecs.add(key, took_s, again)
+        if not took_s:
+            return self._codecs.add(key, took_s, None)
+        return self._codecs.add(key, took_s, lambda: _sum_codec_s(job, unpack(job.payload), pack(tensors, payload.codec)))
 
 
 class DelayLine:
@@ -287,9 +285,9 @@ class DelayLine:
     def drop(self, client: int) -> None:
         """Remove the delayed messages of a client's requests, also from `released`."""
         with self._changed:
-            self._heap = [entry for entry in self._heap if client_of(entry[2].request_id) != client]
+            self._heap = [entry for entry in self._heap if extract_client(entry[2].request_id) != client]
             heapq.heapify(self._heap)
-            kept = [send for send in self.released if client_of(send.request_id) != client]
+            kept = [send for send in self.released if extract_client(send.request_id) != client]
             self.released.clear()
             self.released.extend(kept)
 
@@ -319,7 +317,7 @@ class DelayLine:
             self._wake()
 
 
-def _first(job: Job) -> Run:
+def _get_first_row(job: Job) -> Run:
     if isinstance(job, RunBatch):
         return job.rows[0]
     return job
@@ -328,7 +326,7 @@ def _first(job: Job) -> Run:
 def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
     segment = (job.variant, job.start, job.stop, job.exit)
     if len(inputs) > 1:
-        reference_s = affine_batch_s(engine.manifest.reference_s(*segment), fixed_fraction, len(inputs))
+        reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
     if engine.manifest.models and answer.exit is None and answer.unsure is not None:
@@ -338,11 +336,11 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
     return _Ran([answer.tensors], answer.exit, answer.reference_s, unsure)
 
 
-def _segment(job: Run, num_rows: int) -> tuple[object, ...]:
+def _make_segment_key(job: Run, num_rows: int) -> tuple[object, ...]:
     return job.model, job.variant, job.start, job.stop, job.exit, job.codec, num_rows
 
 
-def _codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:
+def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:
     """Host time of the codecs. Reading and writing plain tensors is overhead of the runtime, which emulated tiers do not multiply."""
     decode_s = unpacked.decode_s if job.payload.codec != IDENTITY else 0.0
     return decode_s + (payload.encode_s if payload.codec != IDENTITY else 0.0)

@@ -15,8 +15,8 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.cache import Fingerprint
-from drlctl.runtime.inference.cache.fingerprint import payload_digest
-from drlctl.runtime.inference.thumbnails import thumbnail
+from drlctl.runtime.inference.cache.fingerprint import hash_payload
+from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack
 
@@ -63,7 +63,7 @@ class Inspector(JobThread[Inspect, Inspected]):
         """Wait until the emulated tier would be done, based on the shortest such inspection, so that host noise is not multiplied."""
         what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)
-        least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: _timed_inspection_s(job))
+        least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: _time_inspection_s(job))
         self.stopping.wait(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
 
 
@@ -83,16 +83,16 @@ def inspect_input(job: Inspect) -> Inspection:
     fingerprint = None
     if job.digest:
         sketch = job.sketcher.sketch(tensors) if job.sketcher is not None else None
-        fingerprint = Fingerprint(digest=payload_digest(job.payload), sketch=sketch)
+        fingerprint = Fingerprint(digest=hash_payload(job.payload), sketch=sketch)
     if not job.thumbnail_side:
         return Inspection(fingerprint)
     picture, *others = tensors
     if others:
         raise InvalidTensor(f"the frame filter needs inputs of one picture, got {1 + len(others)} tensors")
-    return Inspection(fingerprint, thumbnail(picture, job.thumbnail_side))
+    return Inspection(fingerprint, make_thumbnail(picture, job.thumbnail_side))
 
 
-def _timed_inspection_s(job: Inspect) -> float:
+def _time_inspection_s(job: Inspect) -> float:
     started_at_s = time.perf_counter()
     inspect_input(job)
     return time.perf_counter() - started_at_s

@@ -21,13 +21,13 @@ from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.segments import list_files
-from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.inference.engine import Engine, random_inputs
+from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
@@ -244,7 +244,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
         release = read_release(data)
         keys = self._config.signers_dir
-        if keys is not None and not is_signed_by(data, Keyring(keys).signers()):
+        if keys is not None and not is_signed_by(data, Keyring(keys).read_signers()):
             raise InvalidRelease("no trusted key has signed the release; expected that of the site's controller")
         needs_restart = self._configurator is not None and not self._configurator.fits(release.description)
         if needs_restart and not self._hashes:  # the node is still starting
@@ -252,8 +252,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         models = release.models
         hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)
-        manifests = [self._manifest(model, session) for model in models]
-        hashes += [file.sha256 for manifest in manifests for file in stored_files(manifest)]
+        manifests = [self._fetch_manifest(model, session) for model in models]
+        hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
         self._store.hold("loaded", hashes)
         if session is not None:  # a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
@@ -276,7 +276,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if ring is None:
             moved_to = None
         else:
-            moved_to = release.moved_to(self._config.name, ring.own.public)
+            moved_to = release.find_move_address(self._config.name, ring.own.public)
         return ReleaseLoaded(
             ref=ref,
             models=tuple(copied for copied, _ in prepared),
@@ -290,8 +290,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _measure_power(self, engine: Engine) -> None:
         manifest = engine.manifest
         variant = manifest.full_variant
-        inputs = random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
-        self.power = measure_power(partial(engine.run, variant, *manifest.largest_segment("device"), inputs))
+        inputs = make_random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
+        self.power = measure_power(partial(engine.run, variant, *manifest.find_largest_segment("device"), inputs))
         if self.power is not None:
             log_state("the device has measured its power", msgspec.structs.asdict(self.power))
 
@@ -305,7 +305,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, allowance, self.power)
         return policies
 
-    def _manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
+    def _fetch_manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
         manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")
         if (manifest.model, manifest.version) != (model.model, model.version):
             raise InvalidRelease(f"expected version {model.version} of {model.model}, got version {manifest.version} of {manifest.model}")

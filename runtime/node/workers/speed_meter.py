@@ -112,7 +112,7 @@ class SpeedMeter:
         for version in self._versions.values() if self._may_measure else ():
             self._take(self._measure(version))
 
-    def speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
+    def report_speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
         """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
 
         `is_needed`: whether it has clients, or nodes below are in use.
@@ -120,12 +120,12 @@ class SpeedMeter:
         self._find_versions()
         while self._thread.done:
             self._take(self._thread.done.popleft())
-        speeds = {name: speed for name, version in self._versions.items() if (speed := self._speed(version, at_s))}
+        speeds = {name: speed for name, version in self._versions.items() if (speed := self._estimate_speed(version, at_s))}
         if self._may_measure and not self._is_measuring and at_s >= self.begin_at_s:
             self._start_due(speeds, at_s, may_repeat=may_repeat, is_needed=is_needed)
         return speeds
 
-    def _speed(self, version: _Version, at_s: float) -> Speed | None:
+    def _estimate_speed(self, version: _Version, at_s: float) -> Speed | None:
         full_variant = version.engine.manifest.full_variant
         if self._emulated is not None:
             return Speed(((full_variant, self._emulated),), decoding=self._emulated)
@@ -170,7 +170,7 @@ class SpeedMeter:
     def _take(self, measurement: _Measurement) -> None:
         version, speed, began_at_s, ended_at_s = measurement
         if speed is not None:
-            version.estimate.measured(speed)
+            version.estimate.set_measured(speed)
             version.num_full += not version.is_check
             version.fastest = min(speed, version.fastest or speed, key=lambda one: one.slowdown)
         longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))

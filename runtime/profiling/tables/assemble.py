@@ -10,7 +10,7 @@ from statistics import fmean
 
 import msgspec
 
-from drlctl.runtime.artifacts.manifest import segment_key
+from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import LinkProfile, Machine, Overheads, Profile, StagesCost, VariantProfile
@@ -25,7 +25,7 @@ _LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 """A placeholder link.  It has no effect, because scenarios for tables must have links of their own."""
 
 
-def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:
+def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
     """The profile with the measurements of one model in one or several tables.
 
     Without an accuracy, all answers are right.  Leakage is unknown, so everything that is sent counts as the raw input.  Heads of exits
@@ -36,13 +36,13 @@ def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:
     num_blocks = max((each.stop for each in measured), default=0)
     if num_blocks == 0:
         raise InvalidTable(f"{config.file} has no times of blocks" + (f" on the machines {config.tiers}" if config.tiers else ""))
-    exit_ends = _exit_ends(measured, num_blocks, config)
+    exit_ends = _find_exit_ends(measured, num_blocks, config)
     by_variant: dict[str, list[BlockMeasurement]] = {each.variant: [] for each in measured if each.seconds is not None}
     for each in measured:
         for name in [each.variant] if each.variant in by_variant else by_variant:
             by_variant[name].append(each)
-    sizes = _first_known(measured, "num_bytes")
-    variants = {name: _variant(name, rows, sizes, exit_ends, config) for name, rows in by_variant.items()}
+    sizes = _find_first_known(measured, "num_bytes")
+    variants = {name: _build_variant(name, rows, sizes, exit_ends, config) for name, rows in by_variant.items()}
     profile = Profile(
         model=config.model or Path(config.file).name.partition(".")[0],
         scenario="",
@@ -57,7 +57,7 @@ def profile_from_tables(tables: Sequence[TableConfig]) -> Profile:
         wan=_LINK,
         overheads=Overheads(),
         memory_bytes={},
-        machines={tier: Machine(full_model_s=_whole_s(variants.values(), tier), emulated=False) for tier in TIERS},
+        machines={tier: Machine(full_model_s=_compute_whole_s(variants.values(), tier), emulated=False) for tier in TIERS},
         table=Path(config.file).name,
         table_cuts=tuple(range(num_blocks + 1)),
     )
@@ -73,19 +73,19 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
     if bounds[-1] > profile.num_stages:
         raise InvalidTable(f"`cuts` has block {bounds[-1]}, but {profile.table} has only blocks 1 to {profile.num_stages}")
 
-    def merged(by_tier: dict[str, tuple[float, ...]]) -> dict[str, tuple[float, ...]]:
+    def merge_stages(by_tier: dict[str, tuple[float, ...]]) -> dict[str, tuple[float, ...]]:
         return {tier: tuple(sum(each[a:b]) for a, b in pairwise(bounds)) if each else () for tier, each in by_tier.items()}
 
-    def renamed(runs: dict[str, StagesCost]) -> dict[str, StagesCost]:
+    def rename_runs(runs: dict[str, StagesCost]) -> dict[str, StagesCost]:
         ends = {key: tuple(map(int, key.split("-"))) for key in runs}
-        return {segment_key(stage[a], stage[b]): runs[key] for key, (a, b) in ends.items() if a in stage and b in stage}
+        return {name_segment(stage[a], stage[b]): runs[key] for key, (a, b) in ends.items() if a in stage and b in stage}
 
     variants = {
         name: msgspec.structs.replace(
             info,
-            stage_s=merged(info.stage_s),
-            stage_joules=merged(info.stage_joules),
-            runs={tier: renamed(runs) for tier, runs in info.runs.items()},
+            stage_s=merge_stages(info.stage_s),
+            stage_joules=merge_stages(info.stage_joules),
+            runs={tier: rename_runs(runs) for tier, runs in info.runs.items()},
             cut_bytes=tuple(info.cut_bytes[cut] for cut in bounds),
             leakage=tuple(info.leakage[cut] for cut in bounds),
         )
@@ -96,7 +96,7 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
     )
 
 
-def _exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: TableConfig) -> tuple[int, ...]:
+def _find_exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: TableConfig) -> tuple[int, ...]:
     """The blocks with an exit, the last one included."""
     found = {each.stop for each in measured if each.exit is not None} | {num_blocks}
     if config.exits:
@@ -108,14 +108,14 @@ def _exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: Ta
     return tuple(sorted(found))
 
 
-def _variant(
+def _build_variant(
     name: str, rows: list[BlockMeasurement], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig
 ) -> VariantProfile:
     num_blocks = exit_ends[-1]
-    own_sizes = sizes | _first_known(rows, "num_bytes")
+    own_sizes = sizes | _find_first_known(rows, "num_bytes")
     together = {each.tier for each in rows if each.together and each.tier is not None}
-    seconds = _means(rows, "seconds")
-    joules = _means(rows, "joules")
+    seconds = _compute_means(rows, "seconds")
+    joules = _compute_means(rows, "joules")
     stage_s: dict[str, tuple[float, ...]] = dict.fromkeys(TIERS, ())
     for tier in TIERS:
         known = [block for block in range(1, num_blocks + 1) if (tier, block - 1, block) in seconds]
@@ -134,7 +134,7 @@ def _variant(
         else:
             what = "size of the input: add a row with block 0 and its bytes, or input_bytes"
         raise InvalidTable(f"{config.file} has no {what}")
-    exits = [_exit_shares(name, rows, end, num_blocks, config) for end in exit_ends]
+    exits = [_find_exit_shares(name, rows, end, num_blocks, config) for end in exit_ends]
     correct, taken = make_answers(exits)
     has_early_exits = len(exits) > 1 and any(each.leaves for each in exits[:-1])
     return VariantProfile(
@@ -153,7 +153,7 @@ def _variant(
         },
         runs={
             tier: {
-                segment_key(start, stop): StagesCost(value, joules.get((tier, start, stop), 0.0))
+                name_segment(start, stop): StagesCost(value, joules.get((tier, start, stop), 0.0))
                 for (on, start, stop), value in seconds.items()
                 if on == tier
             }
@@ -163,7 +163,7 @@ def _variant(
     )
 
 
-def _exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: int, config: TableConfig) -> ExitShares:
+def _find_exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: int, config: TableConfig) -> ExitShares:
     known = [each.exit for each in rows if each.stop == end and each.exit is not None]
     if not known and end < num_blocks:
         raise InvalidTable(f"{config.file} has no accuracy of {name!r} after block {end}, where other variants have an exit")
@@ -172,7 +172,7 @@ def _exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: 
     return ExitShares(accuracy=1.0)
 
 
-def _first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, float]:
+def _find_first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, float]:
     """Cut -> the first value of a field there."""
     found: dict[int, float] = {}
     for each in rows:
@@ -181,7 +181,7 @@ def _first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, floa
     return found
 
 
-def _means(rows: Iterable[BlockMeasurement], field: str) -> dict[tuple[Tier, int, int], float]:
+def _compute_means(rows: Iterable[BlockMeasurement], field: str) -> dict[tuple[Tier, int, int], float]:
     """(tier, start, stop) -> mean of a field over repeated measurements."""
     values = defaultdict(list)
     for each in rows:
@@ -190,7 +190,7 @@ def _means(rows: Iterable[BlockMeasurement], field: str) -> dict[tuple[Tier, int
     return {place: fmean(found) for place, found in values.items()}
 
 
-def _whole_s(variants: Iterable[VariantProfile], tier: Tier) -> float:
+def _compute_whole_s(variants: Iterable[VariantProfile], tier: Tier) -> float:
     """Seconds of the whole model on a tier, with the first variant that runs there as a whole; 1 if none does."""
     for info in variants:
         end = len(info.cut_bytes) - 1

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidTable, unknown_name
+from drlctl.runtime.errors import InvalidTable, describe_unknown_name
 
 _COLUMN = re.compile(r"\{([^{}]+)\}")
 
@@ -29,11 +29,11 @@ class CsvRow(msgspec.Struct, frozen=True):
         try:
             return self.cells[column]
         except KeyError:
-            raise InvalidTable(f"{self.place}: {unknown_name('column', column, self.cells)}") from None
+            raise InvalidTable(f"{self.place}: {describe_unknown_name('column', column, self.cells)}") from None
 
     def fill(self, text: str) -> str:
         """The text with cells in place of the columns in braces.  Whole numbers lose their decimals: `22.0` becomes `22`."""
-        return _COLUMN.sub(lambda found: _shortest(self[found[1]]), text)
+        return _COLUMN.sub(lambda found: _strip_decimals(self[found[1]]), text)
 
     def number(self, column: str, *, most: float = math.inf) -> float:
         """A cell as a number.  Raises InvalidTable unless it is in 0..`most`."""
@@ -70,7 +70,7 @@ def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[CsvRow
         if len(cells) != len(header):
             raise InvalidTable(f"{path}, line {line}: expected {len(header)} cells, one for each column, got {len(cells)}")
     rows = [CsvRow(f"{path}, line {line}", dict(zip(header, cells, strict=True))) for line, cells in lines]
-    found = [row for row in rows if all(_same(row[column], value) for column, value in (where or {}).items())]
+    found = [row for row in rows if all(_is_same(row[column], value) for column, value in (where or {}).items())]
     if not found:
         raise InvalidTable(
             f"{path} has no rows" + (f" with {', '.join(f'{key} = {value!r}' for key, value in where.items())}" if where else "")
@@ -78,11 +78,11 @@ def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[CsvRow
     return found
 
 
-def _same(cell: str, value: str) -> bool:
-    return _shortest(cell) == _shortest(value)
+def _is_same(cell: str, value: str) -> bool:
+    return _strip_decimals(cell) == _strip_decimals(value)
 
 
-def _shortest(cell: str) -> str:
+def _strip_decimals(cell: str) -> str:
     """`22` for `22.0`, and every other text as it is."""
     if re.fullmatch(r"\d+\.0+", cell):
         return cell.rstrip("0").rstrip(".")

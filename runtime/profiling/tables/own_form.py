@@ -37,19 +37,19 @@ def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
             f"{config.file} is in no known form: the documented one needs the columns {', '.join(REQUIRED)}, and {', '.join(missing)}"
             f" {'is' if len(missing) == 1 else 'are'} missing; the file has {', '.join(rows[0].cells)}"
         )
-    chosen = of_model(rows, texts.get("model", ""), config)
-    used = [(row, found) for row in chosen if (found := _measured(row, texts, config)) is not None]
+    chosen = select_model_rows(rows, texts.get("model", ""), config)
+    used = [(row, found) for row in chosen if (found := _read_measurement(row, texts, config)) is not None]
     _check_machines(used)
     measured = [found for _, found in used]
-    return [*measured, *([input_of(rows[0], config.input_bytes)] if config.input_bytes else [])]
+    return [*measured, *([make_input_row(rows[0], config.input_bytes)] if config.input_bytes else [])]
 
 
-def input_of(row: CsvRow, num_bytes: float) -> BlockMeasurement:
+def make_input_row(row: CsvRow, num_bytes: float) -> BlockMeasurement:
     """The size of the model's input."""
     return BlockMeasurement(place=row.place, tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
-def of_model(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
+def select_model_rows(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
     """The rows of one model; `column` is a text like `{model}`.  Raises InvalidTable unless it is clear which model is meant."""
     rows = list(rows)
     if not column:
@@ -63,7 +63,7 @@ def of_model(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[C
     return [row for row in rows if row.fill(column) == config.model]
 
 
-def tier_of(name: str, config: TableConfig, place: str) -> Tier | None:
+def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
     """The tier of a machine; None if the machine is not among `config.tiers`.  Raises InvalidTable for an unknown tier."""
     for tier in TIERS:
         if name == config.tiers.get(tier, "" if config.tiers else tier):
@@ -88,7 +88,7 @@ def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
             )
 
 
-def _measured(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
+def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
     """The measurement in a row; None if it is of a machine that is not used."""
     filled = {name: row.fill(text) for name, text in texts.items()}
     block = _BLOCK.fullmatch(filled["block"])
@@ -99,7 +99,7 @@ def _measured(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockM
     if is_input and not filled["tier"]:
         tier = None
     else:
-        tier = tier_of(filled["tier"], config, row.place)
+        tier = find_tier(filled["tier"], config, row.place)
     if tier is None and not is_input:
         return None
     numbers = {

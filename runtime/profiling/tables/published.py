@@ -18,7 +18,7 @@ from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows, to_number
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
-from drlctl.runtime.profiling.tables.own_form import input_of, of_model, read_own_form, tier_of
+from drlctl.runtime.profiling.tables.own_form import find_tier, make_input_row, read_own_form, select_model_rows
 
 
 def read_table(config: TableConfig) -> list[BlockMeasurement]:
@@ -88,9 +88,9 @@ _SPLITRL_INPUT_BYTES = 8 * 3 * 224 * 224 * 4
 
 def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """Each row is a whole request: the first machine (here the device) runs the blocks up to the split point, and the edge the rest."""
-    rows = of_model(rows, "{Model name}", config)
+    rows = select_model_rows(rows, "{Model name}", config)
     last = 1 + max(int(row.number("Split point")) for row in rows)
-    measured = [input_of(rows[0], _SPLITRL_INPUT_BYTES)]
+    measured = [make_input_row(rows[0], _SPLITRL_INPUT_BYTES)]
     for row in rows:
         cut = int(row.number("Split point"))
         first = BlockMeasurement(place=row.place, tier="device", start=0, stop=cut, together=True)
@@ -114,19 +114,19 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     The time of a block is what it adds to the range from the first block on.
     """
     folder = Path(config.file).parent
-    rows = of_model(rows, "{model}", config)
+    rows = select_model_rows(rows, "{model}", config)
     config = replace(config, model=rows[0]["model"], tiers=config.tiers or _PORTEND_TIERS)
-    sizes = _portend_bytes(folder / "intermediate_data.txt", config.model)
-    exits = _portend_exits(folder / "exit_rates.csv.gz", config)
+    sizes = _read_portend_bytes(folder / "intermediate_data.txt", config.model)
+    exits = _read_portend_exits(folder / "exit_rates.csv.gz", config)
     from_first = {}
     for row in rows:
-        tier = tier_of(row["instance"], config, row.place)
+        tier = find_tier(row["instance"], config, row.place)
         if tier is not None and row["partition_start"] == "1" and row["cores"] in ("", "1core"):
             times = [row.number(column) / 1e3 for column in ("latency_1", "latency_2", "latency_3") if row[column]]
             if not times:
                 raise InvalidTable(f"{row.place}: expected a time in latency_1, latency_2 or latency_3, got none")
             from_first[tier, int(row.number("partition_end"))] = row.place, sorted(times)[len(times) // 2]
-    measured = [input_of(rows[0], sizes[0])]
+    measured = [make_input_row(rows[0], sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
     for (tier, block), (place, seconds) in sorted(from_first.items(), key=lambda item: item[0][1]):
         added_s = max(0.0, seconds - before_s[tier])
@@ -138,7 +138,7 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     return measured
 
 
-def _portend_bytes(path: Path, model: str) -> list[int]:
+def _read_portend_bytes(path: Path, model: str) -> list[int]:
     """Bytes at each cut but the last, from the shapes in a text file: `---   MODEL  DATA`, then `{0: torch.Size([1, 3, 32, 32]), ...}`."""
     try:
         text = path.read_text(encoding="utf-8")
@@ -151,7 +151,7 @@ def _portend_bytes(path: Path, model: str) -> list[int]:
     return [4 * math.prod(map(int, shape.split(","))) + _PICKLE_BYTES for shape in shapes]
 
 
-def _portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
+def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
     """Block -> the answers of its exit, on the validation split.
 
     The table has the confident answers of each exit alone.  So exits are assumed to be right where the exits before them were.

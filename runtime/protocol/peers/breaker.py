@@ -32,7 +32,7 @@ class Breaker:
     """0 while it is closed."""
     retry_at_s: float = 0.0
 
-    def failed(self, at_s: float, *, is_lost: bool) -> None:
+    def note_failure(self, at_s: float, *, is_lost: bool) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
         self.num_failed += 1
         if is_lost or self.num_failed >= MAX_FAILURES:
@@ -56,16 +56,16 @@ class Breakers:
         self._breakers: dict[Tier, Breaker] = {}
         """Breakers of the tiers where requests have failed since the last answer."""
 
-    def failed(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
+    def note_failure(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
-        self._breakers.setdefault(tier, Breaker()).failed(at_s, is_lost=is_lost)
+        self._breakers.setdefault(tier, Breaker()).note_failure(at_s, is_lost=is_lost)
 
-    def answered(self, tiers: Iterable[Tier]) -> None:
+    def note_answer(self, tiers: Iterable[Tier]) -> None:
         """A request was answered with the help of these tiers."""
         for tier in tiers:
             self._breakers.pop(tier, None)
 
-    def reported(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
+    def note_reports(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
         """Close the breaker of each lost tier that has sent a report since its loss."""
         if self._breakers:
             for node in nodes:
@@ -73,6 +73,6 @@ class Breakers:
                 if breaker is not None and breaker.is_lost and at_s - node.age_s > breaker.opened_at_s:
                     del self._breakers[node.tier]
 
-    def avoided(self, at_s: float) -> list[Tier]:
+    def list_avoided(self, at_s: float) -> list[Tier]:
         """Tiers that the next request should not use."""
         return [tier for tier, breaker in self._breakers.items() if not breaker.allows(at_s)]

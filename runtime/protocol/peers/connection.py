@@ -9,16 +9,28 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import TIERS, Leaving, LinkView, Message, NodeTelemetry, Ping, Pong, Result, Tier, client_of, local_id
+from drlctl.runtime.messages import (
+    TIERS,
+    Leaving,
+    LinkView,
+    Message,
+    NodeTelemetry,
+    Ping,
+    Pong,
+    Result,
+    Tier,
+    extract_client,
+    make_local_id,
+)
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
 from drlctl.runtime.transport.codecs.payload import Payload, pack
-from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, num_bytes, sealed_bytes
+from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes, count_sealed_bytes
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
-PROBE_WIRE_BYTES = sealed_bytes(Ping(sequence=0), PROBE)
+PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
 MAX_TRANSFERS = 1024
 """Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
 LONGEST_ROUND_TRIP_S = 30.0
@@ -36,7 +48,7 @@ class Connection:
         period_s: float,
         timeout_s: float,
         name: bytes = b"",
-        bytes_of: BytesOf = sealed_bytes,
+        bytes_of: BytesOf = count_sealed_bytes,
         sender: str | None = None,
     ) -> None:
         """`sender`: this node's name in pings, by which the receiver chooses the link to emulate."""
@@ -76,7 +88,7 @@ class Connection:
             return self._on_the_way.values()
         return sorted((each for one in (self, *self.on_same_link) for each in one._on_the_way.values()), key=lambda each: each.sent_at_s)
 
-    def leading_to(self, name: bytes) -> Connection:
+    def clone_for(self, name: bytes) -> Connection:
         """A new connection to `name` over the same link. It continues the ping numbers, so that a late Pong matches none of its pings."""
         connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, name, self._bytes_of, self._sender)
         connection._sequence = self._sequence
@@ -101,7 +113,7 @@ class Connection:
 
     # ------------------------------------------------------------ sending
 
-    def payload(self, request_id: int, message: Message, payload: Payload, at_s: float) -> Send:
+    def send_payload(self, request_id: int, message: Message, payload: Payload, at_s: float) -> Send:
         """Send a payload."""
         size = self._bytes_of(message, payload)
         self.expect_ack(request_id, size, at_s)
@@ -115,39 +127,39 @@ class Connection:
             sending_s=size / self.estimate.rate_bytes_per_s,
         )
 
-    def control(self, message: Message) -> Send:
+    def send_control(self, message: Message) -> Send:
         """Send a message without a payload."""
         return Send(target="up", peer=self.name, message=message)
 
     def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float) -> None:
         """A payload is on the link."""
-        due_at_s = at_s + link_estimate.until_acknowledged_s(self.estimate, self._transfers, size_bytes, at_s)
+        due_at_s = at_s + link_estimate.estimate_until_ack_s(self.estimate, self._transfers, size_bytes, at_s)
         self.acknowledged_at_s.pop(transfer_id, None)
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
             del self._on_the_way[next(iter(self._on_the_way))]
 
-    def sending_s(self, num_bytes: int, at_s: float) -> float:
+    def estimate_sending_s(self, num_bytes: int, at_s: float) -> float:
         """Least seconds to send a payload, without waiting; 0 if the rate was not measured lately."""
-        return link_estimate.least_sending_s(self.estimate, num_bytes, at_s)
+        return link_estimate.estimate_sending_s(self.estimate, num_bytes, at_s)
 
     def wait_s(self, at_s: float) -> float:
         """Least seconds until earlier payloads have left."""
-        return link_estimate.until_sent_s(self.estimate, self._transfers, at_s)
+        return link_estimate.estimate_until_sent_s(self.estimate, self._transfers, at_s)
 
-    def overdue_s(self, at_s: float) -> float:
+    def compute_overdue_s(self, at_s: float) -> float:
         """How late the acknowledgement of the oldest payload is."""
-        return link_estimate.overdue_s(self.estimate, self._transfers, at_s)
+        return link_estimate.compute_overdue_s(self.estimate, self._transfers, at_s)
 
     def count_job(self, payload: Payload, at_s: float) -> None:
         """A request wants to use a link that several devices share."""
-        sending_s = (num_bytes(payload.frames) + HEADER_BYTES) / self.estimate.rate_bytes_per_s
+        sending_s = (count_frame_bytes(payload.frames) + HEADER_BYTES) / self.estimate.rate_bytes_per_s
         contention.add_job(self._jobs, self.wait_s(at_s) + sending_s, at_s)
 
-    def budget_s(self, payload: Payload, expires_at_s: float, at_s: float) -> float:
+    def compute_budget_s(self, payload: Payload, expires_at_s: float, at_s: float) -> float:
         """Time that the node has for a payload that is sent now, from its arrival until the answer must leave."""
-        size = num_bytes(payload.frames) + HEADER_BYTES
-        return link_estimate.budget_s(self.estimate, self._transfers, size, expires_at_s, at_s)
+        size = count_frame_bytes(payload.frames) + HEADER_BYTES
+        return link_estimate.compute_budget_s(self.estimate, self._transfers, size, expires_at_s, at_s)
 
     # ------------------------------------------------------------ time
 
@@ -157,7 +169,7 @@ class Connection:
         if at_s < self.next_tick_at_s:
             return []
         if heartbeat.is_silent(beat, at_s):
-            self.lost(f"nothing arrived for {at_s - beat.heard_at_s:.2f} s")
+            self.mark_lost(f"nothing arrived for {at_s - beat.heard_at_s:.2f} s")
         if at_s < beat.next_ping_at_s:
             return []
         heartbeat.on_ping(beat, self.estimate, at_s)
@@ -169,7 +181,7 @@ class Connection:
     @property
     def next_tick_at_s(self) -> float:
         """When `tick` is due."""
-        return heartbeat.next_tick_at_s(self.heartbeat)
+        return heartbeat.find_next_tick_at_s(self.heartbeat)
 
     def set_rest(self, rest_s: float, at_s: float) -> None:
         """Change the time between two pings. After an idle time the last report counts as current, because there is no better guess."""
@@ -182,17 +194,17 @@ class Connection:
             del self._pinged[next(iter(self._pinged))]
         self._sequence += 1
         self._pinged[self._sequence] = (at_s, not self._transfers)
-        return self.control(Ping(sequence=self._sequence, sender=self._sender))
+        return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
 
     def probe(self, at_s: float) -> Send:
         """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
         self._sequence += 1
         ping = Ping(sequence=self._sequence)
-        return self.payload(-self._sequence, ping, PROBE, at_s)
+        return self.send_payload(-self._sequence, ping, PROBE, at_s)
 
     # ------------------------------------------------------------ receiving
 
-    def heard(self, at_s: float) -> None:
+    def note_message(self, at_s: float) -> None:
         """A message from the node arrived, so it is reachable."""
         if not self.is_reachable:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
@@ -201,18 +213,18 @@ class Connection:
         self.heartbeat.is_unconfirmed = False
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
 
-    def changed(self, event: ConnectionChanged) -> None:
+    def note_change(self, event: ConnectionChanged) -> None:
         """A new connection is pinged at once. The node is lost with its connection, and not silent while a large message arrives."""
         match event.change:
             case "opened":
                 self.heartbeat.next_ping_at_s = event.at_s
                 self._leaving = "no"
             case "closed":
-                self.lost("its connection closed")
+                self.mark_lost("its connection closed")
             case "moving" if self.is_reachable and (self._on_the_way or not self.heartbeat.rest_s):
                 heartbeat.on_progress(self.heartbeat, self.estimate, event.at_s)
 
-    def lost(self, reason: str) -> None:
+    def mark_lost(self, reason: str) -> None:
         """The node is unreachable until something arrives from it."""
         if self.is_reachable:
             self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
@@ -236,7 +248,7 @@ class Connection:
         if self._leaving != "yes":
             return []
         self._leaving = "released"
-        return [self.control(Leaving())]
+        return [self.send_control(Leaving())]
 
     def take_notes(self) -> list[Note]:
         """Notes about the node since the last call."""
@@ -288,7 +300,7 @@ class Connection:
 
     def on_result(self, result: Result, size_bytes: int, at_s: float) -> None:
         """Measure the way down, also with a result that comes too late."""
-        acknowledged_at_s = self.acknowledged_at_s.pop(local_id(result.client, result.request_id), None)
+        acknowledged_at_s = self.acknowledged_at_s.pop(make_local_id(result.client, result.request_id), None)
         if acknowledged_at_s is not None and result.spans:
             link_estimate.on_answer(self.estimate, size_bytes, acknowledged_at_s + result.spans[0].dwell_s, at_s)
 
@@ -299,7 +311,7 @@ class Connection:
     def forget_transfers(self, client: int | None = None) -> None:
         """Stop waiting for the acknowledgements of this client's payloads, or of all."""
         for transfer_id in list(self._on_the_way):
-            if client is None or client_of(transfer_id) == client:
+            if client is None or extract_client(transfer_id) == client:
                 self.forget(transfer_id)
 
     @property
@@ -326,7 +338,7 @@ class Connection:
         """Whether the node is reachable and will not stop."""
         return self.heartbeat.is_reachable and self._leaving == "no"
 
-    def telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
+    def get_telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
         """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""
         if not self.takes_work:
             return ()
@@ -338,7 +350,7 @@ class Connection:
             nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
         return tuple(nodes)
 
-    def other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
+    def find_other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
         """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
         for node in self._nodes:
             if node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
@@ -377,17 +389,17 @@ class Connection:
         """Tier -> latest reported peak resident set size."""
         return {node.tier: node.memory_bytes for node in self._nodes}
 
-    def link_views(self, at_s: float, outstanding_bytes: float = 0.0) -> tuple[LinkView, ...]:
+    def list_link_views(self, at_s: float, outstanding_bytes: float = 0.0) -> tuple[LinkView, ...]:
         """The link to the node, then the reported links above it, with the current age of their estimates."""
         own = LinkView(
             rate_bytes_per_s=self.estimate.rate_bytes_per_s,
             delay_s=self.estimate.delay_s,
             outstanding_bytes=outstanding_bytes,
-            age_s=link_estimate.age_s(self.estimate, at_s),
-            overdue_s=self.overdue_s(at_s),
-            mean_jobs=contention.mean_jobs(self._jobs, at_s),
+            age_s=link_estimate.compute_age_s(self.estimate, at_s),
+            overdue_s=self.compute_overdue_s(at_s),
+            mean_jobs=contention.compute_mean_jobs(self._jobs, at_s),
             answer_bytes=self.estimate.answer_bytes,
-            answer_s=link_estimate.recent_answer_s(self.estimate, at_s),
+            answer_s=link_estimate.get_recent_answer_s(self.estimate, at_s),
         )
         extra_s = at_s - self._pong_at_s + self.estimate.delay_s
         return (own, *(msgspec.structs.replace(link, age_s=link.age_s + extra_s, overdue_s=0.0) for link in self._links))

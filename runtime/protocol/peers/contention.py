@@ -35,21 +35,21 @@ class RecentJobs:
 
 def add_job(jobs: RecentJobs, stay_s: float, at_s: float) -> None:
     """A job has arrived. If it is accepted, it waits and runs for `stay_s`."""
-    left = _left(jobs, at_s)
+    left = _compute_decay(jobs, at_s)
     jobs.number = jobs.number * left + 1
     jobs.stay_s = jobs.stay_s * left + stay_s
     jobs.at_s = at_s
 
 
-def mean_jobs(jobs: RecentJobs, at_s: float) -> float:
+def compute_mean_jobs(jobs: RecentJobs, at_s: float) -> float:
     """The recent mean number of jobs that were there."""
-    return jobs.stay_s * _left(jobs, at_s) / jobs.memory_s
+    return jobs.stay_s * _compute_decay(jobs, at_s) / jobs.memory_s
 
 
-def others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> float:
+def compute_others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> float:
     """The share of the recent jobs that came from others. The next own job counts too, so the share is 0 after a long silence."""
-    number = of_all.number * _left(of_all, at_s)
-    return max(0.0, number - own.number * _left(own, at_s)) / (number + 1)
+    number = of_all.number * _compute_decay(of_all, at_s)
+    return max(0.0, number - own.number * _compute_decay(own, at_s)) / (number + 1)
 
 
 @dataclass(slots=True)
@@ -73,15 +73,15 @@ def count_node(count: NodeCount, last_window: int, at_s: float) -> int:
     return window
 
 
-def num_others(count: NodeCount) -> int:
+def count_others(count: NodeCount) -> int:
     """Number of recently active nodes, not counting the one whose heartbeat came last."""
     return max(count.number, count.number_before, 1) - 1
 
 
-def contention_of(
+def compute_contention(
     edge_share: float, cloud_share: float, edge_jobs: float, wan_jobs: float, cloud_jobs: float, edge_waiting: int, cloud_waiting: int
 ) -> tuple[float, float, float]:
-    """The jobs of other devices on edge, wan and cloud. `cloud_share`: of other edges. `*_jobs`: results of `mean_jobs`."""
+    """The jobs of other devices on edge, wan and cloud. `cloud_share`: of other edges. `*_jobs`: results of `compute_mean_jobs`."""
     cloud_share = 1 - (1 - edge_share) * (1 - cloud_share)
     return (
         edge_share * (edge_jobs + PRESENT_WEIGHT * (edge_waiting - edge_jobs)),
@@ -95,5 +95,5 @@ def drain_backlog(backlog_s: float, age_s: float, others_load: float) -> float:
     return max(0.0, backlog_s - age_s * max(0.0, 1 - others_load))
 
 
-def _left(jobs: RecentJobs, at_s: float) -> float:
+def _compute_decay(jobs: RecentJobs, at_s: float) -> float:
     return math.exp(min(0.0, jobs.at_s - at_s) / jobs.memory_s)

@@ -9,7 +9,7 @@ from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers import contention
 from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
 from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import BytesOf, sealed_bytes
+from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PRESENT_S = 1.0
 """A node that will stop waits this long after the last ping of a node below."""
@@ -36,7 +36,7 @@ class _Node:
 class Downstream:
     """Sends answers to the nodes below and to clients. Its methods return Send instructions."""
 
-    def __init__(self, bytes_of: BytesOf = sealed_bytes, period_s: float = 0.1) -> None:
+    def __init__(self, bytes_of: BytesOf = count_sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
         self.bytes_of = bytes_of
         self._nodes: dict[bytes, _Node] = {}
@@ -65,15 +65,15 @@ class Downstream:
             contention.add_job(self.jobs, stay_s, at_s)
             contention.add_job(node.jobs, stay_s, at_s)
 
-    def others_share(self, peer: bytes, at_s: float) -> float:
+    def compute_others_share(self, peer: bytes, at_s: float) -> float:
         """Share of the recent jobs that came from nodes other than this registered one, for its Pong."""
-        return contention.others_share(self.jobs, self._nodes[peer].jobs, at_s)
+        return contention.compute_others_share(self.jobs, self._nodes[peer].jobs, at_s)
 
-    def num_others(self, peer: bytes, at_s: float) -> int:
+    def count_others(self, peer: bytes, at_s: float) -> int:
         """Count the heartbeat of a registered node, and return the number of other active nodes for its Pong."""
         node = self._nodes[peer]
         node.window = contention.count_node(self._count, node.window, at_s)
-        return contention.num_others(self._count)
+        return contention.count_others(self._count)
 
     def forget_jobs(self) -> None:
         """Reset the statistics of recent jobs."""
@@ -82,7 +82,7 @@ class Downstream:
             for node in self._nodes.values():
                 node.jobs = RecentJobs(self.jobs.memory_s)
 
-    def others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
+    def measure_others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
         """Seconds of work per second that others have offered since a registered node's last heartbeat, for its Pong.
 
         A probe follows a heartbeat at once, so it gets the same value.
@@ -96,7 +96,7 @@ class Downstream:
 
     def leave(self) -> list[Send]:
         """Tell all nodes that this one will stop."""
-        return [self.control(peer, Leaving()) for peer in self._nodes]
+        return [self.send_control(peer, Leaving()) for peer in self._nodes]
 
     def release(self, peer: bytes) -> None:
         """This node has no more work of the peer."""
@@ -116,11 +116,11 @@ class Downstream:
         """The nodes of the tier below. Some may have gone."""
         return list(self._nodes)
 
-    def control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
+    def send_control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
         """Send a message without a payload. `request_id`: local id of the request that it is about."""
         return Send(target="down", peer=peer, message=message, request_id=request_id)
 
-    def payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload) -> Send:
+    def send_payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload) -> Send:
         """Send a payload."""
         size = self.bytes_of(message, payload)
         return Send(target="down", peer=peer, message=message, payload=payload, request_id=transfer_id, num_bytes=size)

@@ -19,9 +19,9 @@ from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, EdgeView, Lea
 from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, RouteReport
 from drlctl.runtime.protocol.events import Announced, Connect, ConnectionChanged, Instruction, Note, Received, Send, Tick
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S
-from drlctl.runtime.protocol.peers.heartbeat import next_multiple
+from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 from drlctl.runtime.protocol.peers.table import Peer, Peers
-from drlctl.runtime.routes import Leg, finish_s
+from drlctl.runtime.routes import Leg, estimate_finish_s
 
 ASK_S = 0.5
 """Time between two offer queries to each edge. At the start, also the wait for the first edge of the configuration."""
@@ -59,14 +59,14 @@ class EdgeChoice:
         self._trusts = trusts
         self._link_to = link_to
         self._only = peers.above.name
-        self._nobody = Peer(peers.above.connection.leading_to(b""))
+        self._nobody = Peer(peers.above.connection.clone_for(b""))
         """The node above while no edge is ready."""
         self._listed = [address.encode() for address in listed]
         self._announced: list[bytes] = []
         self._noted: set[tuple[bytes, str]] = set()
         self._ask_at_s = self._update_at_s = 0.0
         self._patient_until_s = math.inf
-        peers.by_name = {address: self._row(address) for address in self._listed}
+        peers.by_name = {address: self._make_row(address) for address in self._listed}
         for address in self._listed[1:] if link_to is not None and self._only else ():
             peers.add_route(peers.by_name[address])
         self._relate_routes()
@@ -75,8 +75,8 @@ class EdgeChoice:
     def _current(self) -> Peer:
         return self._peers.above or self._nobody
 
-    def _row(self, address: bytes) -> Peer:
-        return self._peers.by_name.get(address) or Peer(self._nobody.connection.leading_to(address))
+    def _make_row(self, address: bytes) -> Peer:
+        return self._peers.by_name.get(address) or Peer(self._nobody.connection.clone_for(address))
 
     # ------------------------------------------------------------ events
 
@@ -106,7 +106,7 @@ class EdgeChoice:
             case Received(message=Offer() as offer):
                 return self._on_offer(edge, offer, event.at_s)
             case Received(message=Leaving()):
-                for same in self._aliases(edge):
+                for same in self._list_aliases(edge):
                     same.is_leaving = True
             case ConnectionChanged(change="opened"):
                 edge.is_open = True
@@ -140,16 +140,16 @@ class EdgeChoice:
     def _update(self, at_s: float) -> list[Instruction]:
         """Connect to new edges, forget old ones, and ask for offers."""
         self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)
-        before = self._trusted()
-        self._peers.by_name = {address: self._checked(self._row(address)) for address in self._wanted()}
-        out: list[Instruction] = [Connect(addresses=self._trusted())] if self._trusted() != before else []
+        before = self._find_trusted()
+        self._peers.by_name = {address: self._update_trust(self._make_row(address)) for address in self._list_wanted()}
+        out: list[Instruction] = [Connect(addresses=self._find_trusted())] if self._find_trusted() != before else []
         for edge in self._peers.by_name.values():
-            reason = self._refusal(edge)
+            reason = self._find_refusal(edge)
             if reason and (edge.name, reason) not in self._noted and len(self._noted) < MAX_NOTED:
                 self._noted.add((edge.name, reason))
                 out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
         if at_s >= self._ask_at_s:
-            self._ask_at_s = next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.rest_s else at_s + ASK_S
+            self._ask_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.rest_s else at_s + ASK_S
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
                 edge.num_unanswered += 1
@@ -157,7 +157,7 @@ class EdgeChoice:
         self._update_at_s = self._ask_at_s
         return out
 
-    def _wanted(self) -> list[bytes]:
+    def _list_wanted(self) -> list[bytes]:
         """Addresses of the edges to keep. An edge that answers is kept without an announcement, because anybody can withdraw one."""
         used = [edge.name for edge in self._peers.active]
         successors = [edge.successor for edge in self._peers.by_name.values()]
@@ -165,13 +165,13 @@ class EdgeChoice:
         addresses = dict.fromkeys([*self._listed, *used, *successors, *answering, *self._announced])
         return [address for address in addresses if address][:MAX_EDGES]
 
-    def _checked(self, edge: Peer) -> Peer:
+    def _update_trust(self, edge: Peer) -> Peer:
         """Update whether the edge is trusted, which may change while the device runs, and return the edge."""
         edge.is_trusted = edge.name in self._listed or self._trusts(edge.name.decode())
         if not edge.is_trusted:
             edge.is_open = edge.answers = False
             edge.offer = None
-            edge.connection.lost(UNTRUSTED)
+            edge.connection.mark_lost(UNTRUSTED)
         return edge
 
     # ------------------------------------------------------------ choosing
@@ -179,7 +179,7 @@ class EdgeChoice:
     def _reconsider(self, at_s: float) -> list[Instruction]:
         current = self._current
         for lost in self._peers.routes:
-            for same in self._aliases(lost) if lost.connection.take_loss() else ():
+            for same in self._list_aliases(lost) if lost.connection.take_loss() else ():
                 same.answers = False
                 if lost.connection.heartbeat.rest_s:  # else it would be asked again only in a minute
                     self.wake(at_s)
@@ -204,7 +204,7 @@ class EdgeChoice:
             if edge in peers.further and not is_usable and (edge.offer is not None or not edge.is_trusted):
                 peers.further.remove(edge)
                 out += edge.connection.take_notes()
-            elif is_usable and not any(same in peers.routes for same in self._aliases(edge)):
+            elif is_usable and not any(same in peers.routes for same in self._list_aliases(edge)):
                 peers.add_route(edge)
                 out += self._begin(edge, at_s)
         self._relate_routes()
@@ -236,9 +236,9 @@ class EdgeChoice:
 
     def _choose(self, current: Peer, at_s: float) -> Peer:
         """The edge for the next request."""
-        if (successor := self._successor(current)) is not None:
+        if (successor := self._find_successor(current)) is not None:
             return successor
-        may_stay = not self._refusal(current)
+        may_stay = not self._find_refusal(current)
         if may_stay and current.connection.takes_work:
             return current
         ready = [edge for edge in self._peers.by_name.values() if edge is not current and self._may_be_home(edge)]
@@ -247,9 +247,9 @@ class EdgeChoice:
         best = min(ready, key=self._rank)
         if not current.name and self._listed and best.name != self._listed[0] and at_s < self._patient_until_s:
             return current
-        return self._successor(best) or best
+        return self._find_successor(best) or best
 
-    def _successor(self, edge: Peer) -> Peer | None:
+    def _find_successor(self, edge: Peer) -> Peer | None:
         """The edge that has this one's service after all moves, if it is ready."""
         edges = self._peers.by_name
         for _ in edges:  # moves may form a circle
@@ -264,16 +264,16 @@ class EdgeChoice:
         """Edges that have not moved first; then by the list; then those with a cloud; then by round trip and backlog."""
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
-        return bool(edge.successor), place, -len(nodes), _answer_s(edge)
+        return bool(edge.successor), place, -len(nodes), _estimate_answer_s(edge)
 
     def _may_be_home(self, edge: Peer) -> bool:
         is_cloud = edge.offer is not None and any(node.tier == "cloud" for node in edge.offer.load.nodes[:1])
         return self._is_ready(edge) and not is_cloud
 
     def _is_ready(self, edge: Peer) -> bool:
-        return edge.answers and not edge.is_leaving and not self._refusal(edge)
+        return edge.answers and not edge.is_leaving and not self._find_refusal(edge)
 
-    def _refusal(self, edge: Peer) -> str:
+    def _find_refusal(self, edge: Peer) -> str:
         """Why the edge must get no request; empty if nothing is known against it."""
         if not edge.is_trusted:
             return UNTRUSTED
@@ -286,29 +286,29 @@ class EdgeChoice:
                     return f"does not have {model}"
         return ""
 
-    def _aliases(self, edge: Peer) -> list[Peer]:
+    def _list_aliases(self, edge: Peer) -> list[Peer]:
         """All table entries that lead to the same process as this edge, one for each address."""
         if edge.offer is None:
             return [edge]
         return [other for other in self._peers.by_name.values() if other.offer is not None and other.offer.instance == edge.offer.instance]
 
-    def _trusted(self) -> frozenset[bytes]:
+    def _find_trusted(self) -> frozenset[bytes]:
         return frozenset(edge.name for edge in self._peers.by_name.values() if edge.is_trusted)
 
     # ------------------------------------------------------------ status
 
-    def views(self) -> tuple[EdgeView, ...]:
+    def list_views(self) -> tuple[EdgeView, ...]:
         """All edges for a status report."""
         return tuple(
             EdgeView(
                 address=edge.name.decode(),
                 name=edge.offer.name if edge.offer is not None else "",
-                state=self._state(edge),
+                state=self._describe_state(edge),
             )
             for edge in self._peers.by_name.values()
         )
 
-    def reports(self, at_s: float) -> tuple[RouteReport, ...]:
+    def list_reports(self, at_s: float) -> tuple[RouteReport, ...]:
         """The edges that have ever answered, the home edge first. One with several addresses has the report of the best."""
         routes = self._peers.routes
         others = sorted(self._peers.by_name.values(), key=lambda edge: not edge.answers)
@@ -319,9 +319,9 @@ class EdgeChoice:
         return tuple(self._report(name, edge, at_s) for name, edge in best.items())[:MAX_EDGES]
 
     def _report(self, name: str, edge: Peer, at_s: float) -> RouteReport:
-        state = self._state(edge)[:MAX_NAME_CHARS]
+        state = self._describe_state(edge)[:MAX_NAME_CHARS]
         if state == IN_USE:
-            nodes = edge.connection.telemetry(at_s)
+            nodes = edge.connection.get_telemetry(at_s)
         else:
             nodes = edge.offer.load.nodes if edge.offer and edge.answers else ()
         if not nodes:
@@ -329,7 +329,7 @@ class EdgeChoice:
         return RouteReport(
             edge=name,
             state=state,
-            slowdown=nodes[0].time_factor * (nodes[0].slowdown(next(iter(self._versions.values()), "")) or 0.0),
+            slowdown=nodes[0].time_factor * (nodes[0].get_slowdown(next(iter(self._versions.values()), "")) or 0.0),
             cores=nodes[0].cores,
             backlog_s=nodes[0].backlog_s,
             rate_bytes_per_s=edge.connection.estimate.rate_bytes_per_s if state == IN_USE else 0.0,
@@ -337,16 +337,16 @@ class EdgeChoice:
             num_sent=edge.num_sent,
         )
 
-    def _state(self, edge: Peer) -> str:
+    def _describe_state(self, edge: Peer) -> str:
         if edge in self._peers.routes and edge.connection.takes_work:
             return IN_USE
         if not edge.answers:
             return SILENT if edge.is_trusted else UNTRUSTED
-        return self._refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else READY)
+        return self._find_refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else READY)
 
 
-def _answer_s(edge: Peer) -> float:
+def _estimate_answer_s(edge: Peer) -> float:
     """Expected seconds until the edge would answer a small request, according to its last offer."""
     nodes = edge.offer.load.nodes if edge.offer is not None else ()
     leg = Leg(delay_s=edge.round_trip_s / 2, backlog_s=nodes[0].backlog_s if nodes else 0.0)
-    return finish_s(leg, 0.0, 0.0, SMALL_WORK_S) + leg.delay_s
+    return estimate_finish_s(leg, 0.0, 0.0, SMALL_WORK_S) + leg.delay_s

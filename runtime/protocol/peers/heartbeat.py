@@ -43,17 +43,17 @@ class Heartbeat:
     """Pings since the last probe."""
 
 
-def next_multiple(period_s: float, at_s: float) -> float:
+def find_next_multiple(period_s: float, at_s: float) -> float:
     """The first multiple of a period after `at_s`. An idle device sends all its messages then, so that its radio starts only once."""
     return (at_s // period_s + 1) * period_s
 
 
-def next_tick_at_s(beat: Heartbeat) -> float:
+def find_next_tick_at_s(beat: Heartbeat) -> float:
     """When a ping is due, or the peer is lost."""
     return min(beat.next_ping_at_s, beat.lost_at_s)
 
 
-def patience_s(beat: Heartbeat, link: LinkEstimate) -> float:
+def compute_patience_s(beat: Heartbeat, link: LinkEstimate) -> float:
     """Time from a first ping until the peer counts as lost."""
     return 2 * link.delay_s + beat.timeout_s + 4 * link.deviation_s
 
@@ -68,9 +68,9 @@ def is_silent(beat: Heartbeat, at_s: float) -> bool:
 def on_ping(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A ping that was due is sent."""
     if beat.is_reachable and beat.lost_at_s == math.inf:
-        beat.lost_at_s = at_s + patience_s(beat, link) + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
+        beat.lost_at_s = at_s + compute_patience_s(beat, link) + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
     if beat.rest_s >= IDLE_PERIOD_S:
-        beat.next_ping_at_s = next_multiple(max(IDLE_PERIOD_S, beat.period_s), at_s)
+        beat.next_ping_at_s = find_next_multiple(max(IDLE_PERIOD_S, beat.period_s), at_s)
     elif beat.rest_s:
         beat.next_ping_at_s = at_s + beat.rest_s
     elif beat.is_reachable and at_s - beat.heard_at_s > QUIET_PERIODS * beat.period_s:
@@ -142,10 +142,10 @@ def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     if beat.is_reachable:
         beat.is_unconfirmed = True
         beat.heard_at_s = at_s
-        beat.lost_at_s = at_s + patience_s(beat, link) + RADIO_START_S
+        beat.lost_at_s = at_s + compute_patience_s(beat, link) + RADIO_START_S
 
 
 def confirm_within(beat: Heartbeat, link: LinkEstimate, limit_s: float, at_s: float) -> None:
-    """Declare an unconfirmed peer lost if it stays silent for `limit_s`, a request's longest wait, but not before `patience_s`."""
+    """Declare an unconfirmed peer lost if it stays silent for `limit_s`, a request's longest wait, but not before `compute_patience_s`."""
     if beat.is_unconfirmed:
-        beat.lost_at_s = min(beat.lost_at_s, at_s + max(limit_s, patience_s(beat, link)))
+        beat.lost_at_s = min(beat.lost_at_s, at_s + max(limit_s, compute_patience_s(beat, link)))

@@ -113,7 +113,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
 
 def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
     """An answer has arrived. An empty one would have come at `empty_at_s`: with the acknowledgement, plus the time on the nodes above."""
-    is_known = recent_answer_s(link, at_s) > 0
+    is_known = get_recent_answer_s(link, at_s) > 0
     if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
         return
     weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
@@ -164,27 +164,27 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
 
 def needs_probe(link: LinkEstimate, at_s: float) -> bool:
     """Whether the rate should be measured again."""
-    return not link.is_current or age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
+    return not link.is_current or compute_age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
 
 
 # ---------------------------------------------------------------- expectations
 
 
-def age_s(link: LinkEstimate, at_s: float) -> float:
+def compute_age_s(link: LinkEstimate, at_s: float) -> float:
     """Time since the last measurement of the rate."""
     if link.measured_at_s > -math.inf:
         return at_s - link.measured_at_s
     return UNKNOWN_AGE_S
 
 
-def recent_answer_s(link: LinkEstimate, at_s: float) -> float:
+def get_recent_answer_s(link: LinkEstimate, at_s: float) -> float:
     """The sending time of a large answer; 0 if it was not measured lately."""
     if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s:
         return link.answer_s
     return 0.0
 
 
-def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
+def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     """Least seconds to send a payload; 0 without a recent acknowledgement.
 
     It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
@@ -199,20 +199,20 @@ def least_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     return min(share, 1.0) * link.last_s + max(share - 1.0, 0.0) * growing_s
 
 
-def until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+def estimate_until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
     """Least seconds until these payloads have left."""
     free_at_s = link.busy_until_s
     for transfer in transfers:
-        free_at_s = max(free_at_s, transfer.sent_at_s) + least_sending_s(link, transfer.num_bytes, at_s)
+        free_at_s = max(free_at_s, transfer.sent_at_s) + estimate_sending_s(link, transfer.num_bytes, at_s)
     return max(0.0, free_at_s - at_s)
 
 
-def until_acknowledged_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float) -> float:
+def estimate_until_ack_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float) -> float:
     """Least seconds until the acknowledgement of a payload that is sent now, behind these."""
-    return until_sent_s(link, transfers, at_s) + least_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
+    return estimate_until_sent_s(link, transfers, at_s) + estimate_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
 
 
-def lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
+def estimate_lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
     """Further seconds for messages there and back, because of jitter and busy hosts: the mean and two mean deviations.
 
     It is at most half of `left_s`, so that requests are tried. Source: Jacobson, Congestion avoidance and control, SIGCOMM 1988.
@@ -222,16 +222,16 @@ def lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
     return 0.0
 
 
-def budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:
+def compute_budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:
     """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave.
 
     The reserve for lag is small, because a receiver that gives up too early wastes the transfer.
     """
-    left_s = max(0.0, expires_at_s - at_s - until_acknowledged_s(link, transfers, num_bytes, at_s))
-    return left_s - min(lag_s(link, left_s, at_s), link.late_s, left_s / 5)
+    left_s = max(0.0, expires_at_s - at_s - estimate_until_ack_s(link, transfers, num_bytes, at_s))
+    return left_s - min(estimate_lag_s(link, left_s, at_s), link.late_s, left_s / 5)
 
 
-def overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+def compute_overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
     """How late the acknowledgement of the oldest payload is; 0 without payloads."""
     for oldest in transfers:
         from_s = max(oldest.sent_at_s + 2 * link.delay_s, link.acknowledged_at_s)

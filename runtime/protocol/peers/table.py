@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, extract_client, extract_request_id, make_local_id
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -70,18 +70,18 @@ class Peer:
     def send(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> Send:
         """Send the peer the rest of a request, from `stage` on."""
         work = Work(
-            request_id=request_id_of(task.request_id),
-            client=client_of(task.request_id),
+            request_id=extract_request_id(task.request_id),
+            client=extract_client(task.request_id),
             decision=decision,
             stage=stage,
-            budget_s=self.connection.budget_s(payload, task.expires_at_s, at_s),
+            budget_s=self.connection.compute_budget_s(payload, task.expires_at_s, at_s),
             tenant=task.tenant,
             fresh=task.fresh,
             wants_objects=task.wants_objects,
             version=task.hosted.version,
             attempt=self.abandoned.get(task.request_id, 0),
         )
-        send = self.connection.payload(task.request_id, work, payload, at_s)
+        send = self.connection.send_payload(task.request_id, work, payload, at_s)
         self.held[task.request_id] = task
         self.num_sent += 1
         task.state = "above"
@@ -90,9 +90,9 @@ class Peer:
         task.payload = NO_PAYLOAD
         return send
 
-    def answered(self, answer: Result | Failure) -> Task | None:
+    def match_answer(self, answer: Result | Failure) -> Task | None:
         """The request to which an answer belongs; None if that has ended."""
-        request_id = local_id(answer.client, answer.request_id)
+        request_id = make_local_id(answer.client, answer.request_id)
         if answer.attempt == self.abandoned.get(request_id, 0):
             return self.release(request_id)
         return None
@@ -110,11 +110,11 @@ class Peer:
 
     def on_ack(self, ack: Ack, at_s: float) -> None:
         """The peer has acknowledged a payload."""
-        self.connection.on_ack(local_id(ack.client, ack.request_id), at_s, ack.queue)
+        self.connection.on_ack(make_local_id(ack.client, ack.request_id), at_s, ack.queue)
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """A report arrived. True if it answers a probe."""
-        self.breakers.reported(pong.nodes, at_s)
+        self.breakers.note_reports(pong.nodes, at_s)
         return self.connection.on_pong(pong, at_s)
 
 
@@ -139,16 +139,16 @@ class Peers:
             return []
         return [self.above, *self.further]
 
-    def of(self, task: Task) -> Peer | None:
+    def find_peer(self, task: Task) -> Peer | None:
         """The peer that gets a task's stages of the next tier; None if there is none. If its route is given up, it is the node above."""
         for peer in self.further:
             if peer.name == task.route:
                 return peer
         return self.above
 
-    def up_for(self, task: Task) -> Connection | None:
+    def find_connection(self, task: Task) -> Connection | None:
         """The connection to the peer that gets a task's stages of the next tier; None if there is no such peer."""
-        peer = self.of(task)
+        peer = self.find_peer(task)
         if peer is None:
             return None
         return peer.connection
@@ -170,7 +170,7 @@ class Peers:
     def _activate(self, peer: Peer) -> None:
         """Make a peer active, and discard the link estimates and failures from any earlier use."""
         rest_s = self.up.heartbeat.rest_s if self.up is not None else 0.0
-        peer.connection = peer.connection.leading_to(peer.name)
+        peer.connection = peer.connection.clone_for(peer.name)
         peer.connection.heartbeat.rest_s = rest_s
         peer.breakers = Breakers()
         if peer not in self.active:

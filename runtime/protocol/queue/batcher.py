@@ -39,7 +39,7 @@ def gather(fair: FairQueue, lead: str, config: BatchingConfig, batch_s: BatchSec
     due_at_s = first.due_at_s
     joined = batch.tenants
     while len(joined) < config.max_batch:
-        tenant = _next(fair, first.key, joined)
+        tenant = _choose_next(fair, first.key, joined)
         if tenant is None:
             break
         joined = (*joined, tenant)
@@ -52,7 +52,7 @@ def gather(fair: FairQueue, lead: str, config: BatchingConfig, batch_s: BatchSec
     return batch
 
 
-def hold_until_s(fair: FairQueue, batch: Batch, config: BatchingConfig, batch_s: BatchSeconds | None) -> float:
+def compute_hold_until_s(fair: FairQueue, batch: Batch, config: BatchingConfig, batch_s: BatchSeconds | None) -> float:
     """Until when to delay a batch so that more jobs can join; -inf to start it now.
 
     Only a batch that could grow is delayed, and only while no other job waits: until `max_hold_s` after its oldest job's arrival, and
@@ -61,17 +61,17 @@ def hold_until_s(fair: FairQueue, batch: Batch, config: BatchingConfig, batch_s:
     full = len(batch.tenants) >= config.max_batch
     if batch.key is None or batch_s is None or full or not config.max_hold_s or fair.num_waiting > len(batch.tenants):
         return -math.inf
-    items = list(_items(fair, batch))
+    items = list(_iterate_items(fair, batch))
     late_at_s = min(item.due_at_s for item in items) - batch_s(batch.key, len(items) + 1)
     return min(min(item.offered_at_s for item in items) + config.max_hold_s, late_at_s)
 
 
-def _items(fair: FairQueue, batch: Batch) -> Iterator[Waiting]:
+def _iterate_items(fair: FairQueue, batch: Batch) -> Iterator[Waiting]:
     for tenant, number in Counter(batch.tenants).items():
         yield from (fair.lanes[tenant].jobs[index] for index in range(number))
 
 
-def _next(fair: FairQueue, key: Segment, joined: tuple[str, ...]) -> str | None:
+def _choose_next(fair: FairQueue, key: Segment, joined: tuple[str, ...]) -> str | None:
     """The tenant whose next job has that key, with the lowest tag after its jobs in `joined` are counted; None if there is none."""
     best: tuple[float, int, str] | None = None
     for name, lane in fair.lanes.items():

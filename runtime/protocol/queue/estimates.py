@@ -10,13 +10,13 @@ from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
-from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, sealed_bytes
+from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
 
 
-def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_of: BytesOf = sealed_bytes) -> int:
+def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_of: BytesOf = count_sealed_bytes) -> int:
     """Size of a Result message with the outputs of the last exit, or with ten objects."""
     answer = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
     if wants_objects:
@@ -30,7 +30,7 @@ class PayloadSizes:
     def __init__(self) -> None:
         self._known: dict[tuple[str, str, int, str], float] = {}
 
-    def expected_bytes(self, hosted: HostedModel, decision: Decision, cut: int, file_bytes: int = 0) -> int:
+    def estimate_bytes(self, hosted: HostedModel, decision: Decision, cut: int, file_bytes: int = 0) -> int:
         """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate.
 
         `file_bytes`: size of the input if it is a picture file, which is sent as it is unless the codec is one for pictures.

@@ -97,7 +97,7 @@ class FairQueue:
         """Append a job to the tenant's lane."""
         lane = self.lanes[tenant]
         if not lane.jobs:
-            lane.tag_s = self._returning_tag_s(lane)
+            lane.tag_s = self._compute_return_tag_s(lane)
         lane.jobs.append(item)
         lane.waiting_s += item.expected_s
         self.num_waiting += 1
@@ -117,7 +117,7 @@ class FairQueue:
             lane.waiting_s = sum(item.expected_s for item in lane.jobs)
         self.num_waiting = sum(len(lane.jobs) for lane in self.lanes.values())
 
-    def turn(self) -> str | None:
+    def choose_tenant(self) -> str | None:
         """The tenant whose first job starts next; None if no job waits."""
         backlogged = [name for name, lane in self.lanes.items() if lane.jobs]
         return min(backlogged, key=lambda name: (self.lanes[name].tag_s, self.lanes[name].jobs[0].order), default=None)
@@ -148,7 +148,7 @@ class FairQueue:
         """Expected seconds of all waiting jobs."""
         return sum(lane.waiting_s for lane in self.lanes.values())
 
-    def ahead_s(self, tenant: str) -> float:
+    def estimate_ahead_s(self, tenant: str) -> float:
         """Expected seconds of the waiting jobs that would start before a job that the tenant offered now.
 
         Exact for a single tenant whose jobs run alone and do not expire. With several tenants, jobs that others offer later with a
@@ -156,15 +156,15 @@ class FairQueue:
         make the estimate too high.
         """
         own = self.lanes[tenant]
-        start_s = (own.tag_s if own.jobs else self._returning_tag_s(own)) + own.waiting_s / own.weight
-        return own.waiting_s + sum(_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own)
+        start_s = (own.tag_s if own.jobs else self._compute_return_tag_s(own)) + own.waiting_s / own.weight
+        return own.waiting_s + sum(_sum_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own)
 
-    def _returning_tag_s(self, lane: Lane) -> float:
+    def _compute_return_tag_s(self, lane: Lane) -> float:
         """New tag of an empty lane that gets a job."""
         return max(lane.tag_s, self.virtual_s - self._credit_s / lane.weight)
 
 
-def _before_s(lane: Lane, start_s: float) -> float:
+def _sum_before_s(lane: Lane, start_s: float) -> float:
     """Expected seconds of a lane's jobs with start tags up to `start_s`."""
     seconds = 0.0
     tag_s = lane.tag_s

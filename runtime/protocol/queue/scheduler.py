@@ -9,9 +9,9 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.inference.batching import affine_batch_s
+from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog, client_of
+from drlctl.runtime.messages import TIERS, Decision, Speed, TenantBacklog, extract_client
 from drlctl.runtime.protocol.admission import Pace
 from drlctl.runtime.protocol.events import CancelRun, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModel, Identity
@@ -20,7 +20,7 @@ from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.queue.estimates import PayloadSizes
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.task import Task
-from drlctl.runtime.routes import least_answer_s
+from drlctl.runtime.routes import estimate_min_answer_s
 
 
 class Scheduler:
@@ -30,7 +30,9 @@ class Scheduler:
         self._identity = identity
         self._peers = peers
         self.pace = Pace(identity.has_fixed_times)
-        self._queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, self._batch_s, self.pace, identity.cores)
+        self._queue = TenantQueue(
+            identity.max_waiting, identity.tenancy, identity.batching, self._estimate_batch_s, self.pace, identity.cores
+        )
         self._started: dict[int, Run] = {}
         """Worker -> the run that it computes; the first row for a batch."""
         self._last_expected_s = 0.0
@@ -47,8 +49,8 @@ class Scheduler:
         hosted = task.hosted
         manifest = hosted.manifest
         tier = self._identity.tier
-        lane = self._identity.tenancy.lane(task.tenant)
-        start, stop = manifest.stage_range(decision, tier)
+        lane = self._identity.tenancy.choose_lane(task.tenant)
+        start, stop = manifest.get_stage_range(decision, tier)
         run = Run(
             request_id=task.request_id,
             model=hosted.key,
@@ -56,7 +58,7 @@ class Scheduler:
             start=start,
             stop=stop,
             exit=decision.exit if stop == manifest.end(decision) else None,
-            early=manifest.early_exits(decision, tier),
+            early=manifest.list_early_exits(decision, tier),
             payload=task.payload,
             codec=decision.codec,
             slowdown=self._identity.slowdown,
@@ -66,22 +68,22 @@ class Scheduler:
         self._queue.make_room(lane, at_s)  # jobs of expired requests stay in the queue until their turn
         return self._queue.offer(
             run,
-            self.expected_s(hosted, decision) + self._decode_s(manifest, run),
+            self.estimate_s(hosted, decision) + self._estimate_decode_s(manifest, run),
             task.expires_at_s,
             at_s=at_s,
             tenant=lane,
-            remainder_s=self._remainder_s(task, decision, stop, at_s),
-            key=self._batch_key(manifest, run),
+            remainder_s=self._estimate_remainder_s(task, decision, stop, at_s),
+            key=self._make_batch_key(manifest, run),
         )
 
     def would_admit(self, task: Task, decision: Decision, at_s: float) -> bool:
         """Whether admission control expects this node's stages to end in time."""
-        lane = self._identity.tenancy.lane(task.tenant)
-        return self._queue.refuse_if_late(lane, self.expected_s(task.hosted, decision), task.expires_at_s, at_s) is None
+        lane = self._identity.tenancy.choose_lane(task.tenant)
+        return self._queue.refuse_if_late(lane, self.estimate_s(task.hosted, decision), task.expires_at_s, at_s) is None
 
     def count_passing(self, task: Task, at_s: float) -> Refusal | None:
         """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
-        return self._queue.count_passing(self._identity.tenancy.lane(task.tenant), at_s)
+        return self._queue.count_passing(self._identity.tenancy.choose_lane(task.tenant), at_s)
 
     # ------------------------------------------------------------ starting
 
@@ -99,17 +101,17 @@ class Scheduler:
         while True:
             worker = self._queue.idle_worker
             jobs, late = self._queue.start_next(at_s)
-            dropped += [job.request_id for job in late if _wanted(job, tasks)]
+            dropped += [job.request_id for job in late if _is_wanted(job, tasks)]
             if not jobs:
                 return None, dropped
-            rows = tuple(job for job in jobs if _wanted(job, tasks))
+            rows = tuple(job for job in jobs if _is_wanted(job, tasks))
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
             if self._queue.num_workers > 1 and (self._started or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
             self._started[worker] = rows[0]
-            return rows[0] if len(rows) == 1 else self._batch_of(rows), dropped
+            return rows[0] if len(rows) == 1 else self._make_batch(rows), dropped
 
     def finished(self, worker: int, at_s: float) -> None:
         """Record that the worker's job is done. A job that only encodes has no expected duration, so it does not update the pace."""
@@ -140,7 +142,7 @@ class Scheduler:
 
     def drop_client(self, client: int) -> None:
         """Remove this client's waiting jobs."""
-        self._queue.drop(lambda request_id: client_of(request_id) == client)
+        self._queue.drop(lambda request_id: extract_client(request_id) == client)
 
     def reset(self) -> None:
         """Remove all waiting jobs, and reset the tenants' shares."""
@@ -170,52 +172,52 @@ class Scheduler:
         if size == 1:
             return 1.0
         fractions = (fraction for variants in self._identity.fixed_fractions.values() for fraction in variants.values())
-        return size / affine_batch_s(1.0, min(fractions, default=0.0), size)
+        return size / estimate_batch_s(1.0, min(fractions, default=0.0), size)
 
     def backlog_s(self, at_s: float) -> float:
         """Expected seconds until a job behind all others would start."""
         return self._queue.backlog_s(at_s)
 
-    def queue(self, at_s: float) -> tuple[float, int]:
+    def measure_queue(self, at_s: float) -> tuple[float, int]:
         """The backlog in seconds, and the number of waiting jobs without one that is about to start."""
         return self.backlog_s(at_s), self.num_waiting - self.may_start
 
-    def load_s(self, hosted: HostedModel, decision: Decision, at_s: float) -> float:
+    def estimate_load_s(self, hosted: HostedModel, decision: Decision, at_s: float) -> float:
         """The seconds that a decision adds to the backlog of a busy node, at the pace of the latest computations."""
-        return self.pace.expected(at_s) * self.expected_s(hosted, decision) / (self._queue.num_workers * self.batch_gain)
+        return self.pace.estimate(at_s) * self.estimate_s(hosted, decision) / (self._queue.num_workers * self.batch_gain)
 
-    def expected_s(self, hosted: HostedModel, decision: Decision) -> float:
+    def estimate_s(self, hosted: HostedModel, decision: Decision) -> float:
         """Expected seconds for this node's stages of a decision, without a batch."""
         return self._identity.slowdown * hosted.manifest.expected_s(decision, self._identity.tier)
 
     def expect_excess_s(self, at_s: float) -> float:
         """Seconds by which a job like the last one may exceed the time at the node's reported speed; 0 if that job is not recent."""
-        if self._identity.has_fixed_times or not (self.is_busy or self.pace.least(at_s)):
+        if self._identity.has_fixed_times or not (self.is_busy or self.pace.estimate_least(at_s)):
             return 0.0
         return max(0.0, self.pace.last * (1 + self.pace.deviation) - self.pace.usual) * self._last_expected_s
 
-    def expected_wait_s(self, tenant: str, at_s: float) -> float:
+    def estimate_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds until a job offered now would start; 0 for an unknown tenant, whose job will be refused."""
-        lane = self._identity.tenancy.lane(tenant)
+        lane = self._identity.tenancy.choose_lane(tenant)
         if lane in self._identity.tenancy.names:
-            return self._queue.expected_wait_s(lane, at_s)
+            return self._queue.estimate_wait_s(lane, at_s)
         return 0.0
 
-    def backlogs(self) -> tuple[TenantBacklog, ...]:
+    def list_backlogs(self) -> tuple[TenantBacklog, ...]:
         """The waiting jobs by tenant; empty on nodes with a single tenant."""
         if len(self._identity.tenancy.tenants) > 1:
-            return self._queue.backlogs()
+            return self._queue.list_backlogs()
         return ()
 
     # ------------------------------------------------------------ details
 
-    def _decode_s(self, manifest: Manifest, run: Run) -> float:
+    def _estimate_decode_s(self, manifest: Manifest, run: Run) -> float:
         """Expected seconds to decode the job's input if it is a picture file."""
         if not manifest.is_input(run.start) or manifest.pictures is None or not manifest.is_file(run.payload.specs):
             return 0.0
-        return self._identity.slowdown * manifest.pictures.reference_s(len(run.payload.frames[0]))
+        return self._identity.slowdown * manifest.pictures.estimate_reference_s(len(run.payload.frames[0]))
 
-    def computing_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> list[float]:
+    def estimate_work_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> list[float]:
         """Expected seconds of the request's computations on each tier above, nearest first; 0 on a tier that has not reported its pace."""
         manifest = hosted.manifest
         paces = up.paces
@@ -225,33 +227,37 @@ class Scheduler:
         """The seconds that a device's request adds to the backlogs of edge and cloud. A tier without a recent pace has its usual speed."""
         loads_s = {}
         for node in up.last_telemetry:
-            slowdown = dict(self._above).get(node.tier, 1.0) * node.pace or node.slowdown(hosted.version) or 0.0
+            slowdown = dict(self._above).get(node.tier, 1.0) * node.pace or node.get_slowdown(hosted.version) or 0.0
             loads_s[node.tier] = (
                 slowdown * node.time_factor * hosted.manifest.expected_s(decision, node.tier) / (node.cores * node.batch_gain)
             )
         return loads_s.get("edge", 0.0), loads_s.get("cloud", 0.0)
 
-    def time_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> float:
+    def estimate_time_above_s(self, hosted: HostedModel, decision: Decision, up: Connection) -> float:
         """Least seconds from the end of sending the request up until its answer is back: computations, and link delays both ways."""
         manifest = hosted.manifest
         end = manifest.end(decision)
         delays_s = [
-            delay_s for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False) if manifest.stage_range(decision, tier)[0] < end
+            delay_s
+            for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False)
+            if manifest.get_stage_range(decision, tier)[0] < end
         ]
         delay_s, next_delay_s = (*delays_s, 0.0, 0.0)[:2]
-        work_s, next_work_s = (*self.computing_above_s(hosted, decision, up), 0.0, 0.0)[:2]
-        return least_answer_s(delay_s, work_s, next_delay_s, next_work_s)
+        work_s, next_work_s = (*self.estimate_work_above_s(hosted, decision, up), 0.0, 0.0)[:2]
+        return estimate_min_answer_s(delay_s, work_s, next_delay_s, next_work_s)
 
-    def _remainder_s(self, task: Task, decision: Decision, stop: int, at_s: float) -> float:
+    def _estimate_remainder_s(self, task: Task, decision: Decision, stop: int, at_s: float) -> float:
         """Least seconds that the request needs after its stages here, which end at `stop`."""
         hosted = task.hosted
-        if stop == hosted.manifest.end(decision) or (up := self._peers.up_for(task)) is None:
+        if stop == hosted.manifest.end(decision) or (up := self._peers.find_connection(task)) is None:
             return 0.0
         if self._identity.tier == "device" and hosted.manifest.has_own_answer(decision):
             return 0.0
-        return up.sending_s(self._sizes.expected_bytes(hosted, decision, stop), at_s) + self.time_above_s(hosted, decision, up)
+        return up.estimate_sending_s(self._sizes.estimate_bytes(hosted, decision, stop), at_s) + self.estimate_time_above_s(
+            hosted, decision, up
+        )
 
-    def _batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
+    def _make_batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""
         if self._identity.batching.max_batch == 1 or run.start == run.stop or run.early:
             return None
@@ -259,19 +265,19 @@ class Scheduler:
             return None
         key = Segment(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
         if key not in self._alone_s:
-            self._alone_s[key] = manifest.reference_s(run.variant, run.start, run.stop, run.exit)
+            self._alone_s[key] = manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
         return key
 
-    def _batch_s(self, key: Segment, num_rows: int) -> float:
+    def _estimate_batch_s(self, key: Segment, num_rows: int) -> float:
         """Expected seconds of a batch."""
         alone_s = self._alone_s[key]
-        return affine_batch_s(self._identity.slowdown * alone_s, self._identity.fixed_fractions[key.model][key.variant], num_rows)
+        return estimate_batch_s(self._identity.slowdown * alone_s, self._identity.fixed_fractions[key.model][key.variant], num_rows)
 
-    def _batch_of(self, rows: tuple[Run, ...]) -> RunBatch:
+    def _make_batch(self, rows: tuple[Run, ...]) -> RunBatch:
         return RunBatch(rows=rows, fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant])
 
 
-def _wanted(job: Run, tasks: Mapping[int, Task]) -> bool:
+def _is_wanted(job: Run, tasks: Mapping[int, Task]) -> bool:
     """Whether the job's request is unfinished. A later request with the same id has another payload."""
     task = tasks.get(job.request_id)
     return task is not None and task.payload is job.payload

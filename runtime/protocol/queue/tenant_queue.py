@@ -18,9 +18,9 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchSeconds
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog
-from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refusal_if_late
+from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refuse_if_late
 from drlctl.runtime.protocol.events import Run
-from drlctl.runtime.protocol.queue.batcher import Batch, gather, hold_until_s
+from drlctl.runtime.protocol.queue.batcher import Batch, compute_hold_until_s, gather
 from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
 
 
@@ -47,7 +47,7 @@ class TenantQueue:
         self._batching = batching
         self._batch_s = batch_s
         self._pace = pace or Pace()
-        bounds = tenancy.bounds(max_waiting)
+        bounds = tenancy.compute_bounds(max_waiting)
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._first = tenancy.tenants[0].name
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
@@ -76,9 +76,9 @@ class TenantQueue:
         batch.
         """
         tenant = tenant or self._first
-        refusal = self._no_room(tenant)
+        refusal = self._check_room(tenant)
         if refusal is None:
-            refusal = self._over_quota_or_late(tenant, expected_s, expires_at_s - remainder_s, at_s)
+            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s - remainder_s, at_s)
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
@@ -103,13 +103,13 @@ class TenantQueue:
             return None  # a tenant of a node above
         retry_after_s = quota.wait_s(0.0, at_s)
         if retry_after_s > 0:
-            return _over_quota(tenant, retry_after_s)
+            return _refuse_over_quota(tenant, retry_after_s)
         quota.take(0.0, at_s)
         return None
 
     def make_room(self, tenant: str, at_s: float) -> None:
         """Remove expired jobs if the queue has no space for the tenant ("": the first)."""
-        if self._no_room(tenant or self._first) is not None:
+        if self._check_room(tenant or self._first) is not None:
             self._fair.keep(lambda item: at_s < item.expires_at_s)
 
     def start_next(self, at_s: float) -> tuple[list[Run], list[Run]]:
@@ -121,11 +121,11 @@ class TenantQueue:
         if len(self.running) >= self.num_workers:
             return [], []
         late = self._drop_late(at_s)
-        lead = self._fair.turn()
+        lead = self._fair.choose_tenant()
         if lead is None:
             return [], late
         batch = gather(self._fair, lead, self._batching, self._batch_s, at_s)
-        until_s = hold_until_s(self._fair, batch, self._batching, self._batch_s)
+        until_s = compute_hold_until_s(self._fair, batch, self._batching, self._batch_s)
         if at_s < until_s:
             self._hold_until_s = until_s
             return [], late
@@ -174,24 +174,24 @@ class TenantQueue:
 
     def backlog_s(self, at_s: float) -> float:
         """Expected seconds until a job behind all others would start."""
-        return self._wait_s(self._fair.waiting_s, at_s)
+        return self._estimate_wait_s(self._fair.waiting_s, at_s)
 
-    def backlogs(self) -> tuple[TenantBacklog, ...]:
+    def list_backlogs(self) -> tuple[TenantBacklog, ...]:
         """The waiting jobs by tenant, in the order of the configuration."""
         lanes = self._fair.lanes.items()
         return tuple(TenantBacklog(tenant=name, num_waiting=len(lane.jobs), backlog_s=lane.waiting_s) for name, lane in lanes)
 
-    def expected_wait_s(self, tenant: str, at_s: float) -> float:
+    def estimate_wait_s(self, tenant: str, at_s: float) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
         Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
-        offer later may add to it (`FairQueue.ahead_s`). Takes time proportional to the number of waiting jobs.
+        offer later may add to it (`FairQueue.estimate_ahead_s`). Takes time proportional to the number of waiting jobs.
         """
-        return self._wait_s(self._fair.ahead_s(tenant or self._first), at_s)
+        return self._estimate_wait_s(self._fair.estimate_ahead_s(tenant or self._first), at_s)
 
     # ------------------------------------------------------------ details
 
-    def _no_room(self, tenant: str) -> Refusal | None:
+    def _check_room(self, tenant: str) -> Refusal | None:
         if tenant not in self._tenants:
             return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
         lane = self._fair.lanes[tenant]
@@ -201,10 +201,10 @@ class TenantQueue:
             return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 
-    def _over_quota_or_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+    def _check_quota_and_time(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
-            return _over_quota(tenant, retry_after_s)
+            return _refuse_over_quota(tenant, retry_after_s)
         return self.refuse_if_late(tenant, expected_s, due_at_s, at_s)
 
     def refuse_if_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
@@ -213,16 +213,16 @@ class TenantQueue:
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:
             return None
-        wait_s = self.expected_wait_s(tenant, at_s)
-        pace = self._pace.least(at_s)
+        wait_s = self.estimate_wait_s(tenant, at_s)
+        pace = self._pace.estimate_least(at_s)
         if wait_s and not pace:  # only an idle worker tries whether the node has become faster
             pace = self._pace.usual
-        return refusal_if_late(wait_s, pace * expected_s, left_s)
+        return refuse_if_late(wait_s, pace * expected_s, left_s)
 
     def _drop_late(self, at_s: float) -> list[Run]:
         """Remove jobs that would end too late from the front of every lane, without a charge."""
         dropped = list[Run]()
-        pace = self._pace.least(at_s) if self._admission else 0.0
+        pace = self._pace.estimate_least(at_s) if self._admission else 0.0
         for name, lane in self._fair.lanes.items():
             while lane.jobs and self._is_late(lane.jobs[0], pace, at_s):
                 dropped.append(self._fair.pop(name).job)
@@ -238,14 +238,14 @@ class TenantQueue:
             self._fair.charge(tenant, batch.expected_s / len(batch.tenants))
         return [self._fair.pop(tenant).job for tenant in batch.tenants]
 
-    def _wait_s(self, ahead_s: float, at_s: float) -> float:
+    def _estimate_wait_s(self, ahead_s: float, at_s: float) -> float:
         """The wait behind waiting jobs of this total duration: until the first worker is idle, and then for one worker's share of them."""
         num_idle = max(0, self.num_workers - len(self.running))
         num_waiting = self._fair.num_waiting
         if num_waiting < num_idle:
             return 0.0
         overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
-        pace = max(self._pace.expected(at_s), min(overruns, default=0.0))
+        pace = max(self._pace.estimate(at_s), min(overruns, default=0.0))
         reserve = pace * self._pace.deviation
         rests_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
         ahead_s *= pace * self._find_batched_share()
@@ -268,7 +268,7 @@ class TenantQueue:
         return 1 - saved_s / self._fair.waiting_s
 
 
-def _over_quota(tenant: str, retry_after_s: float) -> Refusal:
+def _refuse_over_quota(tenant: str, retry_after_s: float) -> Refusal:
     if retry_after_s == math.inf:
         return Refusal(reason="rate", message=f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run")
     return Refusal(reason="rate", message=f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s")

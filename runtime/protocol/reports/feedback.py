@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, DecisionOrigin, DeviceReport, Ended, Outcome
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_ENDED
-from drlctl.runtime.protocol.peers.heartbeat import next_multiple
+from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
@@ -58,7 +58,7 @@ class Feedback:
             if one.origin is not None:
                 origins.append(replace(one.origin, age_s=min(at_s - one.observed_at_s, MAX_AMOUNT)))
         del self._waiting[: len(ended)]
-        self.due_at_s = next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
+        self.due_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
         return tuple(ended), tuple(origins)
 
     def is_due(self, at_s: float) -> bool:
@@ -95,10 +95,10 @@ class Outbox:
         return reports or [replace(report, ended=(), origins=())]
 
 
-def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:
+def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:
     """The short form of an outcome."""
     parts = outcome.breakdown
-    latency_s, deadline_s, energy_joules = _amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules))
+    latency_s, deadline_s, energy_joules = _clamp_amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules))
     is_special = outcome.reused != "no" or max(outcome.batch) > 1
     return Ended(
         request_id=request_id,
@@ -108,9 +108,9 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
         exit=outcome.exit,
         latency_s=latency_s,
         deadline_s=deadline_s,
-        queue_s=_amounts(parts.queue_s),
-        busy_s=_amounts(map(sum, zip(parts.compute_s, parts.codec_s, strict=True))),
-        transfer_s=_amounts(parts.transfer_s),
+        queue_s=_clamp_amounts(parts.queue_s),
+        busy_s=_clamp_amounts(map(sum, zip(parts.compute_s, parts.codec_s, strict=True))),
+        transfer_s=_clamp_amounts(parts.transfer_s),
         energy_joules=energy_joules,
         link_bytes=(outcome.link_bytes[0], max(0, outcome.link_bytes[1])),
         is_comparable=is_decided_once and not is_special,
@@ -119,6 +119,6 @@ def ended_of(request_id: int, outcome: Outcome, *, is_decided_once: bool = True)
     )
 
 
-def _amounts(values: Iterable[float]) -> Any:
+def _clamp_amounts(values: Iterable[float]) -> Any:
     """The values as a tuple, within the range that a controller accepts. Some of them come from clients and other nodes."""
     return tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])

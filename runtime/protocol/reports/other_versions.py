@@ -14,7 +14,7 @@ MAX_NOTED = 1000
 
 
 class OtherVersions:
-    """Keeps a status sentence about each process of another version, and logs it once. Other threads may call `sentences`."""
+    """Keeps a status sentence about each process of another version, and logs it once. Other threads may call `list_sentences`."""
 
     def __init__(self, own: str) -> None:
         """`own`: the name of this process in the sentences."""
@@ -24,7 +24,7 @@ class OtherVersions:
 
     def add(self, sender: str, name: str, error: OtherVersion, at_s: float) -> list[Note]:
         """A message was not understood. `name`: of its sender, in the sentence."""
-        sentence = error.between(name, self._own)
+        sentence = error.format_message(name, self._own)
         self._latest.pop(sender, None)
         self._latest[sender] = (sentence, at_s)
         if len(self._latest) > MAX_LISTED:
@@ -38,6 +38,6 @@ class OtherVersions:
         """The sender has gone, or was upgraded."""
         self._latest.pop(sender, None)
 
-    def sentences(self, at_s: float) -> tuple[str, ...]:
+    def list_sentences(self, at_s: float) -> tuple[str, ...]:
         """One sentence for each recently heard process of another version, which says which side must be upgraded."""
         return tuple(sentence for sentence, heard_at_s in self._latest.copy().values() if at_s - heard_at_s <= KEEP_S)

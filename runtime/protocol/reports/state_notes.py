@@ -59,7 +59,7 @@ class StateNotes:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
         now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_"))}
-        new = _growth(now, self._failures)
+        new = _count_growth(now, self._failures)
         if not new:
             return []
         self._failures = now
@@ -68,7 +68,7 @@ class StateNotes:
 
     def _check_fallback(self, counters: Mapping[str, int]) -> list[Note]:
         now = {name: counters.get(name, 0) for name in ("requests", "fallbacks", *FALLBACK_REASONS)}
-        new = _growth(now, self._decisions)
+        new = _count_growth(now, self._decisions)
         self._decisions = now
         num_fallbacks = new.pop("fallbacks", 0)
         num_requests = new.pop("requests", 0)
@@ -81,7 +81,7 @@ class StateNotes:
         return []
 
 
-def fault_note(event: Event, exc: Exception) -> Note:
+def make_fault_note(event: Event, exc: Exception) -> Note:
     """The note about a programming error that an event revealed."""
     where = traceback.extract_tb(exc.__traceback__)[-1]
     named = type(event.message if isinstance(event, Received) else event).__name__
@@ -89,6 +89,6 @@ def fault_note(event: Event, exc: Exception) -> Note:
     return Note(text="an event caused an error and is dropped", details=details, level="error")
 
 
-def _growth(now: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
+def _count_growth(now: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
     """The counters that have grown, and by how much."""
     return {name: count - before.get(name, 0) for name, count in now.items() if count > before.get(name, 0)}

@@ -1,7 +1,7 @@
 """Trends: moving averages of what a device has observed at its last requests.
 
 The averages count requests, not seconds, so they suit a video stream as well as a sensor with one request a minute.  Those of gaps and
-rates are geometric, so that one long pause changes little.  The compiled simulator compiles `next_averages`.
+rates are geometric, so that one long pause changes little.  The compiled simulator compiles `advance_averages`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ LARGEST_REPORT = 20.0
 """Cap on loads, and on backlogs in seconds, so that one report of a broken edge does not stay in the mean for long."""
 
 
-def next_trends(before: Trends, gap_s: float, rate_bytes_per_s: float, edge_backlog_s: float, neighbours_load: float) -> Trends:
+def advance_trends(before: Trends, gap_s: float, rate_bytes_per_s: float, edge_backlog_s: float, neighbours_load: float) -> Trends:
     """The trends with one more request, which comes `gap_s` after the last.  The first request has no gap: pass its deadline."""
-    gap_s, recent_gap_s, rate, spread, backlog_s, load = next_averages(before, gap_s, rate_bytes_per_s, edge_backlog_s, neighbours_load)
+    gap_s, recent_gap_s, rate, spread, backlog_s, load = advance_averages(before, gap_s, rate_bytes_per_s, edge_backlog_s, neighbours_load)
     return Trends(
         num_requests=before.num_requests + 1,
         gap_s=gap_s,
@@ -35,27 +35,29 @@ def next_trends(before: Trends, gap_s: float, rate_bytes_per_s: float, edge_back
     )
 
 
-def next_averages(before: Any, gap_s: float, rate_bytes_per_s: float, edge_backlog_s: float, neighbours_load: float) -> tuple[float, ...]:
-    """The averages of `next_trends`, in the order of their fields.  `before` has the fields of Trends."""
+def advance_averages(
+    before: Any, gap_s: float, rate_bytes_per_s: float, edge_backlog_s: float, neighbours_load: float
+) -> tuple[float, ...]:
+    """The averages of `advance_trends`, in the order of their fields.  `before` has the fields of Trends."""
     num = before.num_requests + 1
     weight = 1 / min(num, LONG)
     of_gap = 1 / min(max(num - 1, 1), LONG)
     gap_s = gap_s + LEAST_GAP_S
     rate = rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
-    mean_rate = _geometric(before.uplink_bytes_per_s, rate, weight)
+    mean_rate = _blend_geometric(before.uplink_bytes_per_s, rate, weight)
     return (
-        _geometric(before.gap_s, gap_s, of_gap),
-        _geometric(before.recent_gap_s, gap_s, max(of_gap, 1 / SHORT)),
+        _blend_geometric(before.gap_s, gap_s, of_gap),
+        _blend_geometric(before.recent_gap_s, gap_s, max(of_gap, 1 / SHORT)),
         mean_rate,
-        _arithmetic(before.uplink_spread, abs(rate - mean_rate) / (rate + mean_rate), weight),
-        _arithmetic(before.edge_backlog_s, edge_backlog_s, weight),
-        _arithmetic(before.neighbours_load, neighbours_load, weight),
+        _blend_arithmetic(before.uplink_spread, abs(rate - mean_rate) / (rate + mean_rate), weight),
+        _blend_arithmetic(before.edge_backlog_s, edge_backlog_s, weight),
+        _blend_arithmetic(before.neighbours_load, neighbours_load, weight),
     )
 
 
-def _arithmetic(mean: float, value: float, weight: float) -> float:
+def _blend_arithmetic(mean: float, value: float, weight: float) -> float:
     return mean + weight * (min(value, LARGEST_REPORT) - mean)
 
 
-def _geometric(mean: float, value: float, weight: float) -> float:
+def _blend_geometric(mean: float, value: float, weight: float) -> float:
     return math.pow(mean, 1 - weight) * math.pow(value, weight)

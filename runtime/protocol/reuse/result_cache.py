@@ -15,10 +15,10 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.boxes import are_objects
-from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, question_of
+from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.cache.results import StoredAnswer
-from drlctl.runtime.messages import NOBODY, Decision, Tier, client_of
+from drlctl.runtime.messages import NOBODY, Decision, Tier, extract_client
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.task import Finished, Task
@@ -75,7 +75,7 @@ class RequestCache:
         """The cached answer, also recorded in the task; None if there is none. Sets `task.question`, the key for storing the answer."""
         if self._cache is None or task.fingerprint is None:
             return None
-        task.question = question_of(task.hosted.manifest, decision, tenant=task.tenant, stage=stage, wants_objects=task.wants_objects)
+        task.question = make_question(task.hosted.manifest, decision, tenant=task.tenant, stage=stage, wants_objects=task.wants_objects)
         hit = self._cache.lookup(task.question, task.fingerprint, at_s)
         if hit is None:
             return None
@@ -90,17 +90,17 @@ class RequestCache:
         Answers of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
         """
         question = task.question if task.reused == "no" else None
-        answer = _answer(task.hosted.manifest, question, logits) if question is not None else []
+        answer = _unpack_answer(task.hosted.manifest, question, logits) if question is not None else []
         if self._cache is None or question is None or task.fingerprint is None or not answer:
             return
         if _may_answer(question, exit):
-            self._cache.store(question, task.fingerprint, [*answer, np.array(exit)], at_s, owner=client_of(task.request_id))
+            self._cache.store(question, task.fingerprint, [*answer, np.array(exit)], at_s, owner=extract_client(task.request_id))
 
-    def since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
+    def list_since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
         """The answers that were stored after the one with this number, for another node."""
         if self._cache is None:
             return iter(())
-        return self._cache.since(number, at_s)
+        return self._cache.list_newer(number, at_s)
 
     def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
         """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
@@ -122,13 +122,13 @@ class RequestCache:
         if self._cache is not None:
             self._cache.clear(client)
 
-    def counters(self) -> dict[str, int]:
+    def get_counters(self) -> dict[str, int]:
         """Totals since the start, as `cache_*`."""
         counters = self._cache.counters if self._cache is not None else {}
         return {f"cache_{name}": value for name, value in counters.items()}
 
 
-def _answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.ndarray]:
+def _unpack_answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.ndarray]:
     """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
     try:
         tensors = unpack(logits).tensors

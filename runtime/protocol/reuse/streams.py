@@ -11,7 +11,7 @@ import numpy as np
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
-from drlctl.runtime.transport.frames import num_bytes
+from drlctl.runtime.transport.frames import count_frame_bytes
 
 MAX_STREAMS = 256
 """Most streams, because names come from clients. The one that has been silent for longest is removed first."""
@@ -51,20 +51,20 @@ class Streams:
 
     def check(self, name: StreamName, thumbnail: np.ndarray, at_s: float) -> FilterResult:
         """Check the next frame of a stream."""
-        result = self._filter(name).check(thumbnail, at_s)
+        result = self._get_filter(name).check(thumbnail, at_s)
         self._counts[result.reason] += 1
         return result
 
     def answer(self, name: StreamName) -> ExitAnswer | None:
         """The answer to the last processed frame; None if there is none."""
-        return self._filter(name).answer
+        return self._get_filter(name).answer
 
-    def processed(self, name: StreamName, result: FilterResult, answer: ExitAnswer) -> None:
+    def record_answer(self, name: StreamName, result: FilterResult, answer: ExitAnswer) -> None:
         """Record the answer to a frame, `result` being that of `check`."""
-        stream = self._filter(name)
-        self._output_bytes -= _kept_bytes(stream)
-        stream.processed(result, answer)
-        self._output_bytes += _kept_bytes(stream)
+        stream = self._get_filter(name)
+        self._output_bytes -= _count_kept_bytes(stream)
+        stream.record_answer(result, answer)
+        self._output_bytes += _count_kept_bytes(stream)
         while self._output_bytes > MAX_OUTPUT_BYTES:
             self._remove(next(iter(self._filters)))
 
@@ -73,11 +73,11 @@ class Streams:
         for name in [name for name in self._filters if name.client == client]:
             self._remove(name)
 
-    def counters(self) -> dict[str, int]:
+    def get_counters(self) -> dict[str, int]:
         """Number of checked frames since the start by reason, as `filter_*`."""
         return {f"filter_{reason}": count for reason, count in self._counts.items()}
 
-    def _filter(self, name: StreamName) -> StreamFilter[ExitAnswer]:
+    def _get_filter(self, name: StreamName) -> StreamFilter[ExitAnswer]:
         if name not in self._filters:
             self._filters[name] = StreamFilter(self.config)
             if len(self._filters) > MAX_STREAMS:
@@ -86,10 +86,10 @@ class Streams:
         return self._filters[name]
 
     def _remove(self, name: StreamName) -> None:
-        self._output_bytes -= _kept_bytes(self._filters.pop(name))
+        self._output_bytes -= _count_kept_bytes(self._filters.pop(name))
 
 
-def _kept_bytes(stream: StreamFilter[ExitAnswer]) -> int:
+def _count_kept_bytes(stream: StreamFilter[ExitAnswer]) -> int:
     if stream.answer is None:
         return 0
-    return num_bytes(stream.answer.outputs.frames)
+    return count_frame_bytes(stream.answer.outputs.frames)

@@ -8,14 +8,14 @@ from functools import partial
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import InvalidConfig, InvalidTensor, unknown_name
+from drlctl.runtime.errors import InvalidConfig, InvalidTensor, describe_unknown_name
 from drlctl.runtime.training.aggregation.rules import (
     AggregationRule,
     coordinate_median,
     krum,
     norm_clipped,
+    slice_updates,
     trimmed_mean,
-    values_of,
     weighted_mean,
 )
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, ServerOptimiser, ServerState
@@ -60,8 +60,8 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         if not updates or num_trained == updates[0].delta.size:
             return self.rule(updates)
         average = coordinate_median if self.robust else weighted_mean
-        trained = values_of(updates, slice(num_trained))
-        statistics = values_of(updates, slice(num_trained, None))
+        trained = slice_updates(updates, slice(num_trained))
+        statistics = slice_updates(updates, slice(num_trained, None))
         return np.concatenate([self.rule(trained), average(statistics)])
 
 
@@ -82,5 +82,5 @@ def find_aggregator(name: str) -> Aggregator:
     """The aggregator of that name. Raises InvalidConfig, which lists the names."""
     aggregator = AGGREGATORS.get(name)
     if aggregator is None:
-        raise InvalidConfig(unknown_name("aggregator", name, AGGREGATORS))
+        raise InvalidConfig(describe_unknown_name("aggregator", name, AGGREGATORS))
     return aggregator

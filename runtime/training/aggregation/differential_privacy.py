@@ -27,7 +27,7 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import PrivacyConfig
-from drlctl.runtime.training.aggregation.rules import clip_norms, ordered, stack
+from drlctl.runtime.training.aggregation.rules import clip_norms, sort_updates, stack
 from drlctl.runtime.training.aggregation.update import Update, Vector
 
 ORDERS: tuple[int, ...] = (*range(2, 65), 80, 96, 128, 192, 256, 512, 1024)
@@ -37,7 +37,7 @@ Without fractional orders epsilon is still an upper bound: 3 % too high at noise
 """
 
 
-def private_mean(
+def compute_private_mean(
     updates: Sequence[Update], config: PrivacyConfig, num_expected: float, rng: np.random.Generator, num_trained: int | None = None
 ) -> Vector:
     """(sum of clipped updates + noise) / `num_expected`, float32 [P].
@@ -48,7 +48,7 @@ def private_mean(
     """
     if not 0.0 < num_expected < math.inf:
         raise InvalidInput(f"num_expected must be finite and > 0, got {num_expected}")
-    vectors = stack(ordered(updates))
+    vectors = stack(sort_updates(updates))
     if num_trained is None:
         parts = [vectors]
     else:
@@ -100,8 +100,8 @@ def account(config: PrivacyConfig, releases: Mapping[float, int]) -> float:
     if not any(releases.values()):
         return 0.0
 
-    def epsilon(order: int) -> float:
+    def compute_epsilon(order: int) -> float:
         spent = math.fsum(count * renyi_epsilon(config.noise_multiplier, fraction, order) for fraction, count in releases.items() if count)
         return spent - math.log(config.delta) / (order - 1)
 
-    return min(map(epsilon, ORDERS))
+    return min(map(compute_epsilon, ORDERS))

@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.training.aggregation.update import Update
 
 
-def encoding(num_clients: int, tolerated: int) -> np.ndarray:
+def make_encoding(num_clients: int, tolerated: int) -> np.ndarray:
     """The factor of each part in each client's combination: float64 [n, n], with s + 1 values other than zero in a row. 1 <= s < n."""
     index = np.arange(num_clients)
     ends = np.where((index == 0) | (index == num_clients - 1), 0.5, 1.0)

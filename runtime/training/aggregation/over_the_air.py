@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.messages import AirCost, AirSpec
-from drlctl.runtime.training.aggregation.rules import ordered, stack, weighted_mean
+from drlctl.runtime.training.aggregation.rules import sort_updates, stack, weighted_mean
 from drlctl.runtime.training.aggregation.update import Update
 
 WEAKEST_GAIN = 0.1
@@ -32,20 +32,20 @@ def fade(num_clients: int, rng: np.random.Generator) -> tuple[np.ndarray, np.nda
 def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, num_trained: int) -> tuple[Update, AirCost]:
     """The server's view of a round: the noisy mean of the updates that were sent, and the MODELLED durations."""
     gains, sends = fade(len(updates), rng)
-    sent = [update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent]
+    sent = [update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent]
     mean = weighted_mean(sent)
     examples = np.array([update.header.num_examples for update in sent], np.float64)
     signals = stack(sent)[:, :num_trained] * (examples / examples.sum())[:, None]
     power = np.square(signals).mean(axis=1)
-    noise_power = float((power / gains[sends]).max()) / ratio(spec)
+    noise_power = float((power / gains[sends]).max()) / compute_snr(spec)
     mean[:num_trained] += rng.normal(scale=np.sqrt(noise_power), size=num_trained).astype(np.float32)
     header = msgspec.structs.replace(sent[0].header, client="air", num_examples=int(examples.sum()))
-    return Update(header=header, delta=mean), upload_cost(spec, num_trained, gains, sends)
+    return Update(header=header, delta=mean), compute_upload_cost(spec, num_trained, gains, sends)
 
 
-def upload_cost(spec: AirSpec, num_values: int, gains: np.ndarray, sends: np.ndarray) -> AirCost:
+def compute_upload_cost(spec: AirSpec, num_values: int, gains: np.ndarray, sends: np.ndarray) -> AirCost:
     """The MODELLED durations. Over the air, a symbol carries two values of every client. Ordinary uploads take turns, at Shannon's rate."""
-    bits_per_s = spec.bandwidth_hz * np.log2(1.0 + ratio(spec) * gains[sends])
+    bits_per_s = spec.bandwidth_hz * np.log2(1.0 + compute_snr(spec) * gains[sends])
     return AirCost(
         upload_s=num_values / (2.0 * spec.bandwidth_hz),
         ordinary_s=float((BITS * num_values / bits_per_s).sum()),
@@ -54,6 +54,6 @@ def upload_cost(spec: AirSpec, num_values: int, gains: np.ndarray, sends: np.nda
     )
 
 
-def ratio(spec: AirSpec) -> float:
+def compute_snr(spec: AirSpec) -> float:
     """Signal-to-noise ratio as a factor."""
     return float(10.0 ** (spec.snr_db / 10.0))

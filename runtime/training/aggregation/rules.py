@@ -14,7 +14,7 @@ AggregationRule = Callable[[Sequence[Update]], Vector]
 """One float32 vector [P] for the K >= 1 updates of a round, in any order. Raises InvalidTensor for arrays that `stack` refuses."""
 
 
-def ordered(updates: Sequence[Update]) -> list[Update]:
+def sort_updates(updates: Sequence[Update]) -> list[Update]:
     """The updates sorted by client name, because float sums depend on the order and results must not."""
     return sorted(updates, key=lambda update: update.header.client)
 
@@ -34,7 +34,7 @@ def stack(updates: Sequence[Update]) -> np.ndarray:
     return np.stack([update.delta for update in updates]).astype(np.float64)
 
 
-def values_of(updates: Sequence[Update], part: slice) -> list[Update]:
+def slice_updates(updates: Sequence[Update], part: slice) -> list[Update]:
     """The updates restricted to a slice of their values: those with gradients, or the running statistics."""
     return [msgspec.structs.replace(update, delta=update.delta[part]) for update in updates]
 
@@ -63,7 +63,7 @@ def trimmed_mean(updates: Sequence[Update]) -> Vector:
 # Source: Blanchard et al., "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent", NeurIPS 2017, sections 4 and 5.
 
 
-def krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
+def compute_krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
     """For each row of [K, P], the sum of squared distances to its K - f - 2 (at least 1) nearest neighbours: [K]. Lower is better."""
     num_neighbours = min(max(len(vectors) - num_attackers - 2, 1), len(vectors) - 1)
     squared = np.stack([np.square(vectors - vector).sum(axis=1) for vector in vectors])
@@ -76,10 +76,10 @@ def krum(updates: Sequence[Update], *, several: bool = False) -> Vector:
 
     With `several` (multi-Krum), averages K - f - 2 updates, the most that the paper's analysis covers. Ties go to the smaller client name.
     """
-    vectors = stack(ordered(updates))
+    vectors = stack(sort_updates(updates))
     num_attackers = max(0, (len(vectors) - 3) // 2)
     num_selected = max(len(vectors) - num_attackers - 2, 1) if several else 1
-    best = np.argsort(krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
+    best = np.argsort(compute_krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
     return np.asarray(vectors[best].mean(axis=0)).astype(np.float32)
 
 
@@ -93,7 +93,7 @@ def weighted_mean(updates: Sequence[Update]) -> Vector:
     FedProx uses it too; its proximal term is part of the local step (`LocalSpec.proximal`).
     Source: McMahan et al., AISTATS 2017, Algorithm 1 (server update).
     """
-    in_order = ordered(updates)
+    in_order = sort_updates(updates)
     weights = np.array([update.header.num_examples for update in in_order], np.float64)
     return np.asarray(weights / weights.sum() @ stack(in_order)).astype(np.float32)
 
@@ -111,6 +111,6 @@ def norm_clipped(updates: Sequence[Update]) -> Vector:
     One attacker moves the mean by at most 1/K of it. Clients have equal weight, because an attacker may claim any number of examples.
     Source: Sun et al., "Can You Really Backdoor Federated Learning?", 2019, section 4.3 (norm thresholding).
     """
-    vectors = stack(ordered(updates))
+    vectors = stack(sort_updates(updates))
     median_norm = float(np.median(np.linalg.norm(vectors, axis=1)))
     return np.asarray(clip_norms(vectors, median_norm).mean(axis=0)).astype(np.float32)

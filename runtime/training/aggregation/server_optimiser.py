@@ -49,7 +49,7 @@ def encode_state(state: ServerState) -> bytes:
     return msgspec.msgpack.encode(_Checkpoint(first_moment=first, second_moment=second))
 
 
-def _moment(raw: bytes, expected: np.ndarray) -> np.ndarray:
+def _read_moment(raw: bytes, expected: np.ndarray) -> np.ndarray:
     if len(raw) != 8 * expected.size:
         raise MalformedMessage(f"server state has a moment of {len(raw)} bytes, expected {8 * expected.size} for this optimiser and model")
     values = np.frombuffer(raw, "<f8").astype(np.float64)
@@ -65,8 +65,8 @@ def decode_state(blob: bytes, like: ServerState) -> ServerState:
     except msgspec.MsgspecError as exc:
         raise MalformedMessage(f"not a server state: {exc}") from exc
     return ServerState(
-        first_moment=_moment(checkpoint.first_moment, like.first_moment),
-        second_moment=_moment(checkpoint.second_moment, like.second_moment),
+        first_moment=_read_moment(checkpoint.first_moment, like.first_moment),
+        second_moment=_read_moment(checkpoint.second_moment, like.second_moment),
     )
 
 

@@ -37,7 +37,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
 
 
-def credible_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
+def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
     """Client -> the number of examples that counts as its weight, because a client may claim any number.
 
     A claim is capped at `max_claim` times the lower median of the other claims; 0 sets no cap.

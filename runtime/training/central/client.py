@@ -52,7 +52,7 @@ class CentralClient(RoleBase):
         message = Upload(request_id=0, job=self._job.name, client=self._ports.name, first=result.first, total=self._num_examples)
         sent = self._ports.up(message, result.payload, at_s)
         if sent is None:
-            self._lost(at_s)
+            self._note_loss(at_s)
             return []
         self._transfer = sent.transfer_id
         self._join_at_s = at_s + self._job.step_deadline_s + 4 * sent.sending_s  # two links, there and back
@@ -67,13 +67,13 @@ class CentralClient(RoleBase):
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The current chunk may be lost."""
-        self._lost(at_s)
+        self._note_loss(at_s)
         return []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The chunk was not sent."""
         if transfer_id == self._transfer:
-            self._lost(at_s)
+            self._note_loss(at_s)
         return []
 
     @property
@@ -97,6 +97,6 @@ class CentralClient(RoleBase):
         self._joules = 0.0 if sent else self._joules
         return sent
 
-    def _lost(self, at_s: float) -> None:
+    def _note_loss(self, at_s: float) -> None:
         self._pending = None
         self._join_at_s = min(self._join_at_s, at_s + REJOIN_S)

@@ -36,14 +36,14 @@ class ReceivedExamples:
                 if path.is_dir():
                     self._read(path)
 
-    def held(self, client: str) -> Held:
+    def count_held(self, client: str) -> Held:
         """Number of examples received from a client, and its total."""
         num = sum(len(segment.labels) for segment in self._segments.get(client, ()))
         return Held(num=num, total=self._totals.get(client, 0))
 
-    def all_held(self) -> dict[str, Held]:
+    def count_all_held(self) -> dict[str, Held]:
         """Client -> its number of received examples and its total, for every client that has sent examples."""
-        return {client: self.held(client) for client in self._segments}
+        return {client: self.count_held(client) for client in self._segments}
 
     def add(self, client: str, first: int, total: int, segment: Examples) -> int:
         """Store a chunk if it is the next one. Returns the number of new bytes, 0 for a chunk that was already stored.
@@ -54,16 +54,16 @@ class ReceivedExamples:
         self._check(segment, first, total)
         if self._totals.get(client, total) != total:
             self._forget(client)
-        if first != self.held(client).num:
+        if first != self.count_held(client).num:
             return 0
         if self._folder is not None:
             tensors = {"images": segment.array, "labels": segment.labels, "total": np.array(total)}
-            write_atomically(self._folder / _folder_name(client) / f"{first}{SUFFIX}", save(tensors))
+            write_atomically(self._folder / _make_folder_name(client) / f"{first}{SUFFIX}", save(tensors))
         self._segments.setdefault(client, []).append(segment)
         self._totals[client] = total
         return segment.array.nbytes + segment.labels.nbytes
 
-    def joined(self, clients: tuple[str, ...]) -> Examples:
+    def join_examples(self, clients: tuple[str, ...]) -> Examples:
         """All examples of these clients, in this order."""
         segments = [segment for client in clients for segment in self._segments[client]]
         return Examples(
@@ -90,25 +90,25 @@ class ReceivedExamples:
         self._segments.pop(client, None)
         self._totals.pop(client, None)
         if self._folder is not None:
-            for path in (self._folder / _folder_name(client)).glob(f"*{SUFFIX}"):
+            for path in (self._folder / _make_folder_name(client)).glob(f"*{SUFFIX}"):
                 path.unlink(missing_ok=True)
 
     def _read(self, path: Path) -> None:
         """Load the chunks up to the first missing or unreadable one. The client sends the rest again."""
         client = unquote(path.name)
-        while (file := path / f"{self.held(client).num}{SUFFIX}").is_file():
+        while (file := path / f"{self.count_held(client).num}{SUFFIX}").is_file():
             try:
                 tensors = load(file.read_bytes())
                 segment = Examples(images=tensors["images"], labels=tensors["labels"])
                 total = int(tensors["total"])
-                self._check(segment, self.held(client).num, total)
+                self._check(segment, self.count_held(client).num, total)
             except (SafetensorError, KeyError, TypeError, InvalidTensor, msgspec.ValidationError):
                 return
             self._segments.setdefault(client, []).append(segment)
             self._totals[client] = total
 
 
-def _folder_name(client: str) -> str:
+def _make_folder_name(client: str) -> str:
     """The client's name as a folder name, without slashes or a leading dot, so that it cannot point outside the job's folder."""
     name = quote(client, safe="")
     if name.startswith("."):

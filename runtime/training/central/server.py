@@ -82,7 +82,7 @@ class CentralServer(RoleBase):
             case CentralDone():
                 return self._on_steps(result, at_s)
             case Saved(error=error):
-                self._progress.saved(error)
+                self._progress.note_saved(error)
                 return []
             case _:
                 return []
@@ -96,7 +96,7 @@ class CentralServer(RoleBase):
         """Deadline for uploads."""
         if self._progress.phase != "joining":
             return math.inf
-        if len(self._complete()) < len(self._expected):
+        if len(self._list_complete()) < len(self._expected):
             return self._progress.join_by_s
         return 0.0
 
@@ -107,7 +107,7 @@ class CentralServer(RoleBase):
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job, with records of rounds after `since_round`. Clients with a complete upload count as joined."""
-        return self._progress.report(request_id, since_round, tau=self._tau, joined=self._complete())
+        return self._progress.report(request_id, since_round, tau=self._tau, joined=self._list_complete())
 
     # ------------------------------------------------------------ uploads
 
@@ -136,7 +136,7 @@ class CentralServer(RoleBase):
         wanted = Wanted(job=self._job.name, client=client, first=held.num if held is not None else 0)
         return self._ports.down_control(self._peers[client], wanted)
 
-    def _complete(self) -> tuple[str, ...]:
+    def _list_complete(self) -> tuple[str, ...]:
         """Clients whose upload is complete."""
         held = self._held
         return tuple(name for name in self._expected if name in held and held[name].num == held[name].total > 0)
@@ -145,13 +145,13 @@ class CentralServer(RoleBase):
 
     def _advance(self, at_s: float) -> list[Instruction]:
         quorum = max(1, math.ceil(self._job.quorum_fraction * len(self._expected)))
-        begins = self._progress.try_to_begin(self._complete(), len(self._expected), quorum, at_s, having="uploaded all examples")
-        return [self._steps()] if begins else []
+        begins = self._progress.try_to_begin(self._list_complete(), len(self._expected), quorum, at_s, having="uploaded all examples")
+        return [self._begin_round()] if begins else []
 
-    def _steps(self) -> Instruction:
+    def _begin_round(self) -> Instruction:
         self._attempt += 1
-        self._tau = self._progress.decided_tau(otherwise=self._tau)
-        self._running = self._complete()
+        self._tau = self._progress.choose_tau(otherwise=self._tau)
+        self._running = self._list_complete()
         return CentralSteps(
             job=self._job.name,
             round=self._attempt,
@@ -166,7 +166,7 @@ class CentralServer(RoleBase):
         if not running or done.round != self._attempt:
             return []
         if done.weights is None:
-            return self._again(done.error)
+            return self._retry(done.error)
         self._weights = done.weights
         self._progress.add(self._record(running, done, at_s), then_saved=True)
         self._since = _Since(at_s=at_s)
@@ -175,11 +175,11 @@ class CentralServer(RoleBase):
         if self._progress.is_over:
             self._running = ()
             return [save]
-        return [save, self._steps()]
+        return [save, self._begin_round()]
 
-    def _again(self, reason: str) -> list[Instruction]:
+    def _retry(self, reason: str) -> list[Instruction]:
         if self._progress.try_again(reason):
-            return [self._steps()]
+            return [self._begin_round()]
         self._running = ()
         return []
 
@@ -189,7 +189,7 @@ class CentralServer(RoleBase):
         return RoundRecord(
             round=self._progress.num_rounds + 1,
             tau=self._tau,
-            at_s=self._progress.lasted_s(at_s),
+            at_s=self._progress.compute_elapsed_s(at_s),
             clients=clients,
             missing=tuple(name for name in self._expected if name not in clients),
             loss=done.loss,

@@ -18,7 +18,7 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.central.received_examples import ReceivedExamples
 from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.checkpoint import cannot_resume, resumed, save_checkpoint
+from drlctl.runtime.training.common.checkpoint import make_resume_error, resume_prepared, save_checkpoint
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_server_network
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
@@ -63,8 +63,8 @@ class CentralTrainer:
         self._steps: LocalTrainer | None = None
         self._clients: tuple[str, ...] = ()
         weights = flat.to_vector(self.network)
-        untrained = Prepared(job=self._job.name, num_parameters=weights.size, weights=weights, held=self._received.all_held())
-        self.prepared = resumed(untrained, self._folder)
+        untrained = Prepared(job=self._job.name, num_parameters=weights.size, weights=weights, held=self._received.count_all_held())
+        self.prepared = resume_prepared(untrained, self._folder)
         self._saved_steps = self._read_steps()
 
     def store(self, task: StoreExamples) -> StoredExamples:
@@ -79,13 +79,13 @@ class CentralTrainer:
             new_bytes = self._received.add(task.client, task.first, task.total, segment)
         except (InvalidTensor, ValueError, OSError) as exc:
             error = str(exc)
-        held = self._received.held(task.client)
+        held = self._received.count_held(task.client)
         return StoredExamples(job=task.job, client=task.client, held=held, new_bytes=new_bytes, error=error)
 
     def central_steps(self, task: CentralSteps) -> CentralDone:
         """Train and evaluate. Raises InvalidTensor if the weights are no longer finite."""
         began_s = time.perf_counter()
-        result = self._trainer_of(task.clients).run(task.weights, task.tau, lambda kind: self._after_step(task.round, kind))
+        result = self._get_trainer(task.clients).run(task.weights, task.tau, lambda kind: self._after_step(task.round, kind))
         compute_s = time.perf_counter() - began_s
         weights = flat.to_vector(self.network)
         if not np.isfinite(weights).all():
@@ -108,15 +108,15 @@ class CentralTrainer:
         try:
             return (self._folder / f"{self.prepared.attempt}.{OPTIMISER_NAME}").read_bytes()
         except OSError as exc:
-            raise cannot_resume(self._folder, exc) from exc
+            raise make_resume_error(self._folder, exc) from exc
 
-    def _trainer_of(self, clients: tuple[str, ...]) -> LocalTrainer:
+    def _get_trainer(self, clients: tuple[str, ...]) -> LocalTrainer:
         """The trainer on these clients' examples. The optimiser's state is kept when examples of more clients arrive."""
         if self._steps is None or clients != self._clients:
             if self._steps is not None:
                 self._saved_steps = self._steps.save()
             spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
-            self._steps = LocalTrainer(self.network, self._received.joined(clients), spec)
+            self._steps = LocalTrainer(self.network, self._received.join_examples(clients), spec)
             self._clients = clients
             if self._saved_steps:
                 self._steps.load(self._saved_steps)

@@ -47,7 +47,7 @@ def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], 
             old.unlink(missing_ok=True)
 
 
-def resumed(prepared: Prepared, folder: Path | None) -> Prepared:
+def resume_prepared(prepared: Prepared, folder: Path | None) -> Prepared:
     """`prepared` with the weights and records of the folder's checkpoint, if there is one. Raises InvalidCheckpoint."""
     if folder is None or not (folder / RECORDS_NAME).is_file():
         return prepared
@@ -65,10 +65,10 @@ def keep_trained(folder: Path, weights: np.ndarray) -> None:
 
 def read_trained(folder: Path) -> np.ndarray:
     """A node's last saved weights float32 [P]. Raises InvalidCheckpoint if there are none."""
-    return read_array(weights_file(folder), "weights")
+    return read_array(find_weights_file(folder), "weights")
 
 
-def weights_file(folder: Path) -> Path:
+def find_weights_file(folder: Path) -> Path:
     """The file with the last weights of a server or a peer. Raises InvalidCheckpoint."""
     return folder / (Path(_read_records(folder).weights_name).name if (folder / RECORDS_NAME).is_file() else TRAINED_NAME)
 
@@ -81,7 +81,7 @@ def read_array(path: Path, name: str) -> np.ndarray:
         raise InvalidCheckpoint(f"cannot read {name!r} from {path}: {exc}") from exc
 
 
-def cannot_resume(folder: Path, reason: Exception) -> InvalidCheckpoint:
+def make_resume_error(folder: Path, reason: Exception) -> InvalidCheckpoint:
     """The error for a damaged file of a checkpoint."""
     return InvalidCheckpoint(f"cannot resume the job in {folder}: {reason}; remove that folder to start again")
 
@@ -90,4 +90,4 @@ def _read_records(folder: Path) -> ServerCheckpoint:
     try:
         return msgspec.json.decode((folder / RECORDS_NAME).read_bytes(), type=ServerCheckpoint)
     except (OSError, ValueError, msgspec.MsgspecError) as exc:
-        raise cannot_resume(folder, exc) from exc
+        raise make_resume_error(folder, exc) from exc

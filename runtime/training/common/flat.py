@@ -21,45 +21,45 @@ from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.training.aggregation.update import find_defect
 
 
-def num_elements(network: nn.Module) -> int:
+def count_elements(network: nn.Module) -> int:
     """Length of the vector."""
-    return sum(tensor.numel() for tensor in _tensors(network))
+    return sum(tensor.numel() for tensor in _list_tensors(network))
 
 
-def num_trainable(network: nn.Module) -> int:
+def count_trainable(network: nn.Module) -> int:
     """Length of the first part, the parameters with gradients."""
-    return sum(parameter.numel() for parameter in trainable(network))
+    return sum(parameter.numel() for parameter in list_trainable(network))
 
 
-def trainable(network: nn.Module) -> list[nn.Parameter]:
+def list_trainable(network: nn.Module) -> list[nn.Parameter]:
     """The trainable parameters, in the vector's order."""
     return [parameter for parameter in network.parameters() if parameter.requires_grad]
 
 
 def to_vector(network: nn.Module) -> np.ndarray:
     """float32 [n], a copy. Raises InvalidTensor for weights of another dtype."""
-    tensors = _tensors(network)
+    tensors = _list_tensors(network)
     if any(tensor.dtype != torch.float32 for tensor in tensors):
         raise InvalidTensor(f"weights must be float32, got {sorted({str(tensor.dtype) for tensor in tensors})}")
-    return joined(tensors)
+    return join_tensors(tensors)
 
 
 def from_vector(network: nn.Module, vector: np.ndarray) -> None:
     """Write float32 [n] into the module, in place. Raises InvalidTensor for another length, infinities and NaN."""
-    fill(_tensors(network), vector)
+    fill(_list_tensors(network), vector)
     for module in network.modules():
         variance = getattr(module, "running_var", None)
         if isinstance(variance, torch.Tensor):
             variance.clamp_(min=0.0)
 
 
-def joined(tensors: list[torch.Tensor]) -> np.ndarray:
+def join_tensors(tensors: list[torch.Tensor]) -> np.ndarray:
     """The values of the tensors as one vector, a copy."""
     return np.concatenate([np.zeros(0, dtype=np.float32), *(tensor.detach().cpu().numpy().ravel() for tensor in tensors)])
 
 
 def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
-    """Write the output of `joined` into the tensors. Raises InvalidTensor, with all unchanged, unless it is finite float32 and fits."""
+    """Write the output of `join_tensors` into the tensors. Raises InvalidTensor, and changes none, unless it fits and is finite."""
     sizes = [tensor.numel() for tensor in tensors]
     if find_defect(vector, sum(sizes)) is not None:
         raise InvalidTensor(f"expected finite float32 [{sum(sizes)}] weights, got {vector.dtype}{list(vector.shape)}")
@@ -68,23 +68,25 @@ def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
             tensor.copy_(torch.tensor(part).view_as(tensor))
 
 
-def frozen(network: nn.Module) -> list[torch.Tensor]:
+def list_frozen(network: nn.Module) -> list[torch.Tensor]:
     """The saved floating-point tensors that are not in the vector, each once."""
-    in_vector = set(map(id, _tensors(network)))
+    in_vector = set(map(id, _list_tensors(network)))
     saved = {id(tensor): tensor for tensor in network.state_dict(keep_vars=True).values()}
     return [tensor for key, tensor in saved.items() if key not in in_vector and tensor.is_floating_point()]
 
 
-def gradient_vector(network: nn.Module) -> np.ndarray:
+def read_gradients(network: nn.Module) -> np.ndarray:
     """float32 [num_trainable]: the gradients of the last backward pass; 0 where there is none."""
-    return joined([torch.zeros_like(parameter) if parameter.grad is None else parameter.grad for parameter in trainable(network)])
+    return join_tensors(
+        [torch.zeros_like(parameter) if parameter.grad is None else parameter.grad for parameter in list_trainable(network)]
+    )
 
 
-def _tensors(network: nn.Module) -> list[torch.Tensor]:
-    return [*trainable(network), *_buffers(network)]
+def _list_tensors(network: nn.Module) -> list[torch.Tensor]:
+    return [*list_trainable(network), *_iterate_buffers(network)]
 
 
-def _buffers(network: nn.Module) -> Iterator[torch.Tensor]:
+def _iterate_buffers(network: nn.Module) -> Iterator[torch.Tensor]:
     saved = network.state_dict(keep_vars=True)
     frozen = set[nn.Module]()
     for prefix, module in network.named_modules():

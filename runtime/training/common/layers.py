@@ -16,17 +16,17 @@ from torch import nn
 from drlctl.runtime.errors import InvalidModel
 
 
-def layer_names(network: nn.Module) -> tuple[str, ...]:
+def list_layer_names(network: nn.Module) -> tuple[str, ...]:
     """Dotted names of the layers, lowest first. The last one is the head, of the last exit if there are several."""
     prefix = ""
     outer = network
-    while len(inner := _with_parameters(outer)) == 1:
+    while len(inner := _list_with_parameters(outer)) == 1:
         ((name, outer),) = inner
         prefix += f"{name}."
     names = []
     for name, module in inner:
         if isinstance(module, nn.ModuleList):
-            members = [f"{name}.{member}" for member, _ in _with_parameters(module)]
+            members = [f"{name}.{member}" for member, _ in _list_with_parameters(module)]
         else:
             members = [name]
         names += [f"{prefix}{member}" for member in members]
@@ -35,12 +35,12 @@ def layer_names(network: nn.Module) -> tuple[str, ...]:
 
 def freeze_lowest_layers(network: nn.Module, count: int) -> None:
     """Freeze the lowest `count` layers. Raises InvalidModel unless one is left to train."""
-    names = layer_names(network)
+    names = list_layer_names(network)
     if count >= len(names):
         raise InvalidModel(f"{count} frozen layers leave nothing to train; the network has {len(names)}: {', '.join(names)}")
     for name in names[:count]:
         network.get_submodule(name).requires_grad_(False)
 
 
-def _with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:
+def _list_with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:
     return [(name, child) for name, child in module.named_children() if next(child.parameters(), None) is not None]

@@ -25,9 +25,9 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig
 from drlctl.runtime.messages import FitJob, LocalSpec
-from drlctl.runtime.models.learn.train import objective, set_training_mode
+from drlctl.runtime.models.learn.train import compute_loss, set_training_mode
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
+from drlctl.runtime.training.common.minibatches import draw_minibatch, seed_step_randomness
 from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.common.tasks import GRADIENT, ONE_CORE, STEP, Hardware
 
@@ -60,14 +60,18 @@ def load_training(data: bytes, network: nn.Module, optimiser: Optimiser) -> int:
     weights = {name.removeprefix(_WEIGHTS): tensor for name, tensor in tensors.items() if name.startswith(_WEIGHTS)}
     velocities = {name.removeprefix(_VELOCITY): tensor for name, tensor in tensors.items() if name.startswith(_VELOCITY)}
     parameters = dict(network.named_parameters())
-    if num_steps < 0 or _shapes(weights) != _shapes(network.state_dict()) or not _shapes(velocities).items() <= _shapes(parameters).items():
+    if (
+        num_steps < 0
+        or _get_shapes(weights) != _get_shapes(network.state_dict())
+        or not _get_shapes(velocities).items() <= _get_shapes(parameters).items()
+    ):
         raise InvalidCheckpoint("the training state belongs to another network; load it into that network, or start without it")
     network.load_state_dict(weights)
     optimiser.velocities = {parameters[name]: velocity.to(parameters[name].device) for name, velocity in velocities.items()}
     return num_steps
 
 
-def _shapes(tensors: dict[str, torch.Tensor] | dict[str, nn.Parameter]) -> dict[str, tuple[torch.Size, torch.dtype]]:
+def _get_shapes(tensors: dict[str, torch.Tensor] | dict[str, nn.Parameter]) -> dict[str, tuple[torch.Size, torch.dtype]]:
     return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
 
 
@@ -131,7 +135,7 @@ class LocalTrainer:
         """Examples to train on."""
         return len(self._labels)
 
-    def steps_of_round(self, tau: int) -> int:
+    def count_round_steps(self, tau: int) -> int:
         """The number of local steps in a round: enough for the job's epochs if it sets them, else `tau`."""
         return self._spec.epochs * max(1, self.num_examples // self._spec.batch_size) or tau
 
@@ -149,7 +153,7 @@ class LocalTrainer:
         flat.from_vector(self._network, weights)
         self._optimiser.forget_round()  # the last one may have been cancelled
         if self._spec.proximal:
-            anchors = [parameter.detach().clone() for parameter in flat.trainable(self._network)]
+            anchors = [parameter.detach().clone() for parameter in flat.list_trainable(self._network)]
         else:
             anchors = []
         losses = []
@@ -157,7 +161,7 @@ class LocalTrainer:
         for index in range(num_steps):
             losses.append(self._backward())
             if own is not None and index == 0:
-                statistics = self._statistics(own, weights, losses[0])
+                statistics = self._compute_statistics(own, weights, losses[0])
             self._step(anchors)
             after(STEP)
         self._optimiser.forget_round()
@@ -195,7 +199,7 @@ class LocalTrainer:
 
     def _step(self, anchors: list[torch.Tensor]) -> None:
         """Apply the gradients in the parameters. There are `anchors` only for a proximal term."""
-        parameters = flat.trainable(self._network)
+        parameters = flat.list_trainable(self._network)
         for parameter, anchor in zip(parameters, anchors, strict=False):
             if parameter.grad is not None:
                 parameter.grad.add_(parameter.detach() - anchor, alpha=self._spec.proximal)
@@ -208,12 +212,12 @@ class LocalTrainer:
         """Loss of the next step's minibatch. Leaves the gradients in the parameters."""
         spec = self._spec
         step = self._num_steps
-        index = minibatch(len(self._labels), spec.batch_size, spec.seed, step)
+        index = draw_minibatch(len(self._labels), spec.batch_size, spec.seed, step)
         device, threads = self._hardware
         inputs, labels = (torch.from_numpy(values[index]).to(device) for values in (self._inputs, self._labels))
-        with step_randomness(spec.seed, step, threads):
+        with seed_step_randomness(spec.seed, step, threads):
             self._optimiser.zero_grad()
-            loss = objective(self._network, inputs, labels)
+            loss = compute_loss(self._network, inputs, labels)
             torch.autograd.backward(loss)
         return loss.item()
 
@@ -221,16 +225,16 @@ class LocalTrainer:
         """The network's current weights, with loss and gradient on the next minibatch."""
         weights = flat.to_vector(self._network)
         loss = self._backward()
-        own = _Point(weights=weights, loss=loss, gradient=flat.gradient_vector(self._network).copy())
+        own = _Point(weights=weights, loss=loss, gradient=flat.read_gradients(self._network).copy())
         after(GRADIENT)
         return own
 
-    def _statistics(self, own: _Point, weights: np.ndarray, loss: float) -> GradientStatistics | None:
+    def _compute_statistics(self, own: _Point, weights: np.ndarray, loss: float) -> GradientStatistics | None:
         """Estimate rho and beta from the client's own weights and the global ones.
 
         The first step has just computed the gradient at the global weights, on the same minibatch.
         """
-        gradient = flat.gradient_vector(self._network).copy()
+        gradient = flat.read_gradients(self._network).copy()
         distance = float(np.linalg.norm((own.weights - weights)[: gradient.size].astype(np.float64)))
         if not 0.0 < distance < math.inf:
             return None
@@ -240,6 +244,6 @@ class LocalTrainer:
         return found if is_finite else None
 
 
-def spec_of_client(job: FitJob, client: int) -> LocalSpec:
+def make_client_spec(job: FitJob, client: int) -> LocalSpec:
     """The job's local training with the seed of one client."""
     return msgspec.structs.replace(job.local, seed=job.local.seed + client)

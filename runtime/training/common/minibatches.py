@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 
-def minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.ndarray:
+def draw_minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.ndarray:
     """int64 indices of one step's batch. Every epoch is shuffled anew; an incomplete last batch is dropped.
 
     A client with fewer examples than a batch uses all of them in every step.
@@ -23,7 +23,7 @@ def minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.nd
     return order[position * size : (position + 1) * size]
 
 
-def step_seed(seed: int, step: int) -> int:
+def derive_step_seed(seed: int, step: int) -> int:
     """Seed of other randomness in a step, such as dropout."""
     return int(np.random.SeedSequence([seed, step]).generate_state(1)[0])
 
@@ -33,7 +33,7 @@ def step_seed(seed: int, step: int) -> int:
 
 
 @contextmanager
-def step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
+def seed_step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
     """Seed torch's generator from `seed` and `step`, and set its number of threads. Restores both afterwards.
 
     The numbers equal those after `torch.manual_seed`, which also seeds absent devices and formats the call stack for each. On small
@@ -42,7 +42,7 @@ def step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
     before = torch.get_rng_state()
     threads_before = torch.get_num_threads()
     _use_threads(threads)
-    torch.default_generator.manual_seed(step_seed(seed, step))
+    torch.default_generator.manual_seed(derive_step_seed(seed, step))
     try:
         yield
     finally:

@@ -21,7 +21,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
 from drlctl.runtime.messages import FitJob, ModelFacts
 from drlctl.runtime.models.learn.export import name_tensors
-from drlctl.runtime.models.learn.transfer import with_outputs
+from drlctl.runtime.models.learn.transfer import make_resized_layer
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.pictures import PictureSpec
 from drlctl.runtime.training.common import flat
@@ -44,7 +44,7 @@ def make_job_network(job: FitJob) -> nn.Module:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(job.seed)
         fit_heads(network, facts.heads, len(job.data.classes), head_only=job.head_only)
-    if facts.layout and layout_of(network) != facts.layout:
+    if facts.layout and hash_layout(network) != facts.layout:
         raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
     network = return_logits(take_examples(network, facts), facts)
     if facts.probe and not is_same_answer(probe_network(network, facts.input), facts.probe):
@@ -57,13 +57,13 @@ def make_job_network(job: FitJob) -> nn.Module:
 def make_server_network(prepare: Prepare) -> nn.Module:
     """The job's network with its first weights. Raises InvalidModel, and InvalidTensor for weights of another network."""
     network = make_job_network(prepare.job)
-    load_weights(network, *prepare.start_weights())
+    load_weights(network, *prepare.read_start_weights())
     return network
 
 
 def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
     """Write float32 [P] and the frozen values float32 [F] into the network. Raises InvalidTensor."""
-    if tensors := flat.frozen(network):
+    if tensors := flat.list_frozen(network):
         flat.fill(tensors, frozen)
     elif frozen.size:
         raise InvalidTensor(f"the network has no frozen weights, got {frozen.size}")
@@ -80,11 +80,11 @@ def fit_heads(network: nn.Module, heads: tuple[str, ...], num_classes: int, *, h
         if not isinstance(old, nn.Linear | nn.Conv2d):
             raise InvalidModel(f"expected a linear layer or a convolution {name!r} in the network; copy its code from the trainer's host")
         if len(old.weight) != num_classes:
-            network.set_submodule(name, with_outputs(old, num_classes, has_bias=old.bias is not None))
+            network.set_submodule(name, make_resized_layer(old, num_classes, has_bias=old.bias is not None))
         network.get_submodule(name).requires_grad_(True)
 
 
-def layout_of(network: nn.Module) -> str:
+def hash_layout(network: nn.Module) -> str:
     """Digest of the names and shapes of the weights, and of which are trained."""
     layout = [(name, list(tensor.shape), tensor.requires_grad) for name, tensor in network.state_dict(keep_vars=True).items()]
     return hashlib.sha256(msgspec.json.encode(layout)).hexdigest()
@@ -92,7 +92,7 @@ def layout_of(network: nn.Module) -> str:
 
 def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
     """Add a hook so that the network takes pictures as uint8 [N, C, H, W], and return the network."""
-    preprocess = _preprocessing(facts)
+    preprocess = _make_preprocessing(facts)
     keyword = facts.input_name
 
     def convert(_module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -106,12 +106,12 @@ def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
     return network
 
 
-def _preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
+def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
     """A function that preprocesses pictures as runtime/inference/own_inputs.py does for a request."""
     if facts.pictures is None:
         return lambda values: values
     pictures = msgspec.convert(facts.pictures, PictureSpec)
-    gain, offset = map(torch.from_numpy, pictures.affine())
+    gain, offset = map(torch.from_numpy, pictures.compute_affine())
 
     def preprocess(pixels: torch.Tensor) -> torch.Tensor:
         values = pixels.flip(1) if pictures.colours == "bgr" else pixels
@@ -138,12 +138,12 @@ def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
     return network
 
 
-def device_of(network: nn.Module) -> torch.device:
+def get_device(network: nn.Module) -> torch.device:
     """The torch device that holds the network's weights."""
     return next(network.parameters()).device
 
 
-def evaluation_batches(examples: Examples) -> Iterator[slice]:
+def slice_evaluation_batches(examples: Examples) -> Iterator[slice]:
     """The rows of each batch."""
     size = max(1, min(EVALUATION_BATCH, EVALUATION_VALUES // max(1, math.prod(examples.images.shape[1:]))))
     return (slice(start, start + size) for start in range(0, len(examples.labels), size))
@@ -154,8 +154,8 @@ def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], N
     network.eval()
     batches = []
     with torch.no_grad():
-        for rows in evaluation_batches(examples):
-            outputs = network(torch.tensor(examples.array[rows, 0], device=device_of(network)))
+        for rows in slice_evaluation_batches(examples):
+            outputs = network(torch.tensor(examples.array[rows, 0], device=get_device(network)))
             batches.append((outputs[-1] if isinstance(outputs, (list, tuple)) else outputs).cpu())
             after()
     return torch.cat(batches)

@@ -29,7 +29,7 @@ class Optimiser:
     """Changes the trainable parameters of a network, on their device. A step leaves out those without a gradient."""
 
     def __init__(self, network: nn.Module, spec: LocalSpec) -> None:
-        self._parameters = flat.trainable(network)
+        self._parameters = flat.list_trainable(network)
         self._spec = spec
         self._moments: dict[torch.Tensor, _Moments] = {}
         self.velocities: dict[torch.Tensor, torch.Tensor] = {}
@@ -40,7 +40,7 @@ class Optimiser:
         gradients: dict[torch.Tensor, torch.Tensor] = {one: one.grad for one in self._parameters if one.grad is not None}
         if gradients:
             with torch.no_grad():
-                (self._adamw if self._spec.optimiser == "adamw" else self._sgd)(list(gradients), list(gradients.values()))
+                (self._apply_adamw if self._spec.optimiser == "adamw" else self._apply_sgd)(list(gradients), list(gradients.values()))
 
     def zero_grad(self) -> None:
         """Free the gradients."""
@@ -52,7 +52,7 @@ class Optimiser:
         self.zero_grad()
         self._moments.clear()
 
-    def _sgd(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
+    def _apply_sgd(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
         spec = self._spec
         velocities = [self.velocities.get(parameter) for parameter in parameters]
         sgd(
@@ -69,7 +69,7 @@ class Optimiser:
         )
         self.velocities |= {parameter: new for parameter, new in zip(parameters, velocities, strict=True) if new is not None}
 
-    def _adamw(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
+    def _apply_adamw(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
         for new in set(parameters) - self._moments.keys():
             self._moments[new] = _Moments(torch.zeros_like(new), torch.zeros_like(new), torch.zeros((), device=new.device))
         moments = [self._moments[parameter] for parameter in parameters]

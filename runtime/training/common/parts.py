@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec
 from drlctl.runtime.protocol.events import Received, Send, Source
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
-from drlctl.runtime.transport.codecs.raw import raw_bytes, spec_of, write_raw
-from drlctl.runtime.transport.frames import num_bytes, sealed_bytes
+from drlctl.runtime.transport.codecs.raw import count_raw_bytes, make_tensor_spec, write_raw
+from drlctl.runtime.transport.frames import count_frame_bytes, count_sealed_bytes
 
 WHOLE_BYTES = 2 << 20
 """Tensors up to this size stay in their message."""
@@ -34,13 +34,15 @@ _Link = tuple[Source, bytes]
 
 def pack_weights(tensors: Sequence[np.ndarray]) -> Payload:
     """The tensors as a payload that may be too large for one message."""
-    return Payload(specs=tuple(map(spec_of, tensors)), frames=tuple(write_raw(np.asarray(tensor, order="C")) for tensor in tensors))
+    return Payload(
+        specs=tuple(map(make_tensor_spec, tensors)), frames=tuple(write_raw(np.asarray(tensor, order="C")) for tensor in tensors)
+    )
 
 
-def _places(specs: Sequence[TensorSpec]) -> Iterator[tuple[int, slice]]:
+def _locate_parts(specs: Sequence[TensorSpec]) -> Iterator[tuple[int, slice]]:
     """For each part, the index of its tensor and its slice of that tensor's bytes."""
     for index, spec in enumerate(specs):
-        for start in range(0, raw_bytes(spec), PART_BYTES):
+        for start in range(0, count_raw_bytes(spec), PART_BYTES):
             yield index, slice(start, start + PART_BYTES)
 
 
@@ -64,8 +66,8 @@ class _Incoming:
     rest: deque[tuple[int, slice]] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.frames = [np.empty(raw_bytes(spec), np.uint8).data for spec in self.specs]
-        self.rest = deque(_places(self.specs))
+        self.frames = [np.empty(count_raw_bytes(spec), np.uint8).data for spec in self.specs]
+        self.rest = deque(_locate_parts(self.specs))
 
 
 class Parts:
@@ -83,11 +85,11 @@ class Parts:
 
     def send(self, send: Send, at_s: float) -> list[Send]:
         """What to send now: a small message itself, or the first parts of a large one if its connection is free."""
-        if num_bytes(send.payload.frames) <= WHOLE_BYTES or send.payload.codec != IDENTITY:
+        if count_frame_bytes(send.payload.frames) <= WHOLE_BYTES or send.payload.codec != IDENTITY:
             return [send]
         link = (send.target, send.peer)
         transfer: int = send.message.request_id  # type: ignore[union-attr]  # every message with tensors has it
-        parts = (self._part(send, transfer, number, *place) for number, place in enumerate(_places(send.payload.specs)))
+        parts = (self._make_part(send, transfer, number, *place) for number, place in enumerate(_locate_parts(send.payload.specs)))
         waiting = self._outgoing.setdefault(link, deque())
         waiting.append(_Outgoing(transfer, deque([*parts, replace(send, payload=NO_PAYLOAD, num_bytes=0)]), at_s))
         if len(waiting) == 1:
@@ -103,7 +105,7 @@ class Parts:
                 return []
             self._outgoing[link][0].num_under_way -= 1
             return self._release(link, event.at_s)
-        if message.number == 0 and sum(map(raw_bytes, message.tensors)) <= MAX_WEIGHTS_BYTES:
+        if message.number == 0 and sum(map(count_raw_bytes, message.tensors)) <= MAX_WEIGHTS_BYTES:
             self._incoming[link] = _Incoming(message.transfer, message.tensors, event.at_s)
         incoming = self._incoming.get(link)
         if incoming is None or not incoming.rest or (incoming.transfer, incoming.number) != (message.transfer, message.number):
@@ -126,7 +128,7 @@ class Parts:
             return event
         del self._incoming[link]
         payload = Payload(specs=incoming.specs, frames=tuple(incoming.frames))
-        return replace(event, payload=payload, num_bytes=event.num_bytes + num_bytes(payload.frames))
+        return replace(event, payload=payload, num_bytes=event.num_bytes + count_frame_bytes(payload.frames))
 
     def drop_stalled(self, at_s: float) -> list[Send]:
         """Drop the transfers whose other side has gone, and begin those that waited for them."""
@@ -134,10 +136,10 @@ class Parts:
         stalled = [link for link, waiting in self._outgoing.items() if at_s - waiting[0].moved_at_s >= STALLED_S]
         return [send for link in stalled for send in self._begin_next(link, at_s)]
 
-    def _part(self, send: Send, transfer: int, number: int, index: int, place: slice) -> Send:
+    def _make_part(self, send: Send, transfer: int, number: int, index: int, place: slice) -> Send:
         message = TensorPart(job=self._job, transfer=transfer, number=number, tensors=() if number else send.payload.specs)
         payload = pack_weights([np.frombuffer(send.payload.frames[index], np.uint8)[place]])
-        return replace(send, message=message, payload=payload, num_bytes=sealed_bytes(message, payload), sending_s=0.0)
+        return replace(send, message=message, payload=payload, num_bytes=count_sealed_bytes(message, payload), sending_s=0.0)
 
     def _release(self, link: _Link, at_s: float) -> list[Send]:
         """The next messages of the link's first transfer.

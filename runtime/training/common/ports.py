@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower
-from drlctl.runtime.energy.radio import Transmission, active_joules
+from drlctl.runtime.energy.radio import Transmission, compute_active_joules
 from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Gossip, Message, PeerState, Round, SplitStep, Upload
 from drlctl.runtime.protocol.events import Instruction, Received, Send
 from drlctl.runtime.protocol.identity import Identity
@@ -48,24 +48,24 @@ class Ports:
         if self._peers.up is None or not self._peers.up.is_reachable:
             return None
         transfer_id = next(self._ids)
-        send = self._peers.up.payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
+        send = self._peers.up.send_payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
         return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=send.sending_s)
 
     def up_control(self, message: Message) -> list[Instruction]:
         """Send a small message to the node above; empty if it is not reachable."""
         if self._peers.up is not None and self._peers.up.is_reachable:
-            return [self._peers.up.control(message)]
+            return [self._peers.up.send_control(message)]
         return []
 
     def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
         """Send a payload to a node below."""
         transfer_id = next(self._ids)
-        send = self._down.payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload)
+        send = self._down.send_payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload)
         return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=0.0)
 
     def down_control(self, peer: bytes, message: Message) -> Send:
         """Send a small message to a node below, or to a session."""
-        return self._down.control(peer, message)
+        return self._down.send_control(peer, message)
 
     @property
     def below(self) -> list[bytes]:
@@ -92,4 +92,4 @@ class Ports:
             return 0.0
         compute, radio = self._power
         sent = Transmission(at_s=0.0, num_bytes=sent_bytes, duration_s=sending_s)
-        return compute.above_idle_joules(compute_s) + (active_joules(radio, sent) if sent_bytes else 0.0)
+        return compute.compute_above_idle_joules(compute_s) + (compute_active_joules(radio, sent) if sent_bytes else 0.0)

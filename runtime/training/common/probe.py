@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.learn.train import one_thread
+from drlctl.runtime.models.learn.train import use_one_thread
 
 NUM_LOGITS = 8
 TOLERANCE = 1e-3
@@ -25,7 +25,7 @@ PERIOD = 65_537
 def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
     """Overwrite the weights of a job's network, and return its first logits; none if they are not finite."""
     noise = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)  # numpy keeps this generator's values in all versions
-    with one_thread(), torch.no_grad():
+    with use_one_thread(), torch.no_grad():
         for name, tensor in network.state_dict().items():
             if tensor.is_floating_point():
                 tensor.copy_(torch.from_numpy(_as_weights(name, np.resize(noise, tensor.shape))))

@@ -61,7 +61,7 @@ class ServerProgress:
         due = number % self._job.evaluate_every == 0 or number >= self._job.rounds
         return due or self._job.target_accuracy is not None
 
-    def lasted_s(self, at_s: float) -> float:
+    def compute_elapsed_s(self, at_s: float) -> float:
         """Duration of the job, without the time between a stop and the next start."""
         return at_s - self._began_at_s
 
@@ -71,7 +71,7 @@ class ServerProgress:
         """Set tau for the following rounds."""
         self._requested_tau = min(tau, self._job.tau.max_tau)
 
-    def decided_tau(self, otherwise: int) -> int:
+    def choose_tau(self, otherwise: int) -> int:
         """The requested tau if there is one and the job's rule is `decided`; else `otherwise`."""
         if self._requested_tau is None or self._job.tau.rule != "decided":
             return otherwise
@@ -92,8 +92,8 @@ class ServerProgress:
     def add(self, record: RoundRecord, *, finished: bool = False, then_evaluated: bool = False, then_saved: bool = False) -> None:
         """Add a finished round. The job ends with it if it was the last, reached the target, or is marked `finished`.
 
-        With `then_evaluated`, the record is reported only after `evaluated`. With `then_saved`, the job is done only after `saved`, so that
-        its result is on disk once the phase is `done`.
+        With `then_evaluated`, the record is reported only after `add_evaluation`.
+        With `then_saved`, the job is done only after `note_saved`, so that its result is on disk once the phase is `done`.
         """
         assert self._evaluating is None, "one round is evaluated at a time"
         reasons = {name: why.encode()[: REASONS_BYTES // len(self.left_out)].decode(errors="ignore") for name, why in self.left_out.items()}
@@ -107,13 +107,13 @@ class ServerProgress:
         if self.is_over and not then_saved:
             self.phase = "done"
 
-    def evaluated(self, accuracy: float | None, test_loss: float | None, error: str = "", **fields: object) -> None:
+    def add_evaluation(self, accuracy: float | None, test_loss: float | None, error: str = "", **fields: object) -> None:
         """Add the evaluation of the last round, or report the round without it and with an error. `fields`: more for its record."""
         assert self._evaluating is not None, "add a round before its evaluation"
         self.message = f"round {self.num_rounds} was not evaluated: {error}" if error else self.message
         self._publish(msgspec.structs.replace(self._evaluating, accuracy=accuracy, test_loss=test_loss, **fields))
 
-    def saved(self, error: str = "") -> None:
+    def note_saved(self, error: str = "") -> None:
         """The state after the last round is on disk, or could not be saved because of `error`."""
         self.message = f"not saved: {error}" if error else self.message
         if self.is_over and self._evaluating is None and self.phase == "training":
@@ -161,10 +161,10 @@ class ServerProgress:
             message=self.message[:MAX_MESSAGE_CHARS],
         )
         new = [record for record in self._records if record.round > since_round]
-        return msgspec.structs.replace(bare, records=fitting_records(new, REPORT_BYTES - len(msgspec.msgpack.encode(bare))))
+        return msgspec.structs.replace(bare, records=take_fitting_records(new, REPORT_BYTES - len(msgspec.msgpack.encode(bare))))
 
 
-def fitting_records(records: Sequence[RoundRecord], num_bytes: int) -> tuple[RoundRecord, ...]:
+def take_fitting_records(records: Sequence[RoundRecord], num_bytes: int) -> tuple[RoundRecord, ...]:
     """The first records that fit into `num_bytes` together, but at least one, so that the session always gets further.
 
     One record with the names of all clients fits into a header, because jobs with more names are refused

@@ -70,7 +70,7 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
             return Path(self.job.folder) / self.node
         return None
 
-    def start_weights(self) -> tuple[np.ndarray, np.ndarray]:
+    def read_start_weights(self) -> tuple[np.ndarray, np.ndarray]:
         """The weights float32 [P] and the frozen values float32 [F] of the job's model. Raises InvalidTensor if they do not fit it."""
         facts = self.job.model_facts
         vectors = read_vectors(self.start)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.errors import InvalidConfig, unknown_name
+from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.training.compress.dgc import DeepGradientCompression
 from drlctl.runtime.training.compress.interface import ErrorFeedback, UpdateCompressor
 from drlctl.runtime.training.compress.quantisers import Qsgd, Sign, Uncompressed
@@ -38,5 +38,5 @@ def find_compressor(name: str, num_rounds: int) -> UpdateCompressor:
     """The compressor of that name, for a job of `num_rounds` rounds. Raises InvalidConfig, which lists the names."""
     compressor = COMPRESSORS.get(name)
     if compressor is None:
-        raise InvalidConfig(unknown_name("compressor", name, COMPRESSORS))
+        raise InvalidConfig(describe_unknown_name("compressor", name, COMPRESSORS))
     return compressor.for_rounds(num_rounds)

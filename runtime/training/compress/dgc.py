@@ -69,9 +69,9 @@ class DeepGradientCompression(UpdateCompressor):
         velocity = np.float32(self._momentum) * state.momentum + vector
         accumulated = state.residual + velocity
         check_finite(accumulated)
-        operator = self.stage(state.round_number)
+        operator = self.get_stage(state.round_number)
         compressed = operator.encode(accumulated, rng)
-        velocity[operator.kept(compressed, vector.size)] = 0.0
+        velocity[operator.read_kept_mask(compressed, vector.size)] = 0.0
         accumulated -= operator.decode(compressed, vector.size)
         after = CompressorState(num_elements=vector.size, round_number=state.round_number + 1, residual=accumulated, momentum=velocity)
         return compressed, after
@@ -82,6 +82,6 @@ class DeepGradientCompression(UpdateCompressor):
         adapted._rounds_per_stage = min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE)
         return adapted
 
-    def stage(self, round_number: int) -> LargestK:
+    def get_stage(self, round_number: int) -> LargestK:
         """The operator of a round."""
         return self._stages[min(round_number // self._rounds_per_stage, len(self._stages) - 1)]

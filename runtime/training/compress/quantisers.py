@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.training.compress.interface import CompressedUpdate, check_received, read_floats
-from drlctl.runtime.transport.codecs.interface import AS_IS, parameters_of
+from drlctl.runtime.transport.codecs.interface import AS_IS, get_parameters
 from drlctl.runtime.transport.codecs.raw import AsIs, Frame, write_raw
 
 # ----------------------------------------------------------------
@@ -32,7 +32,7 @@ class Uncompressed:
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """A read-only view of the frame."""
         check_received(compressed, self.num_frames)
-        parameters_of(compressed.header, AsIs)
+        get_parameters(compressed.header, AsIs)
         return read_floats(compressed.frames[0], num_elements)
 
 
@@ -54,8 +54,8 @@ def pack(levels: np.ndarray, bits: int) -> bytes:
 
 def unpack(frame: Frame, bits: int, count: int) -> np.ndarray:
     """The levels uint8 [count] that `pack` wrote. Raises MalformedMessage for another size, or padding other than 0."""
-    if len(frame) != packed_bytes(count, bits):
-        raise MalformedMessage(f"expected {packed_bytes(count, bits)} bytes for {count} levels of {bits} bits, got {len(frame)}")
+    if len(frame) != count_packed_bytes(count, bits):
+        raise MalformedMessage(f"expected {count_packed_bytes(count, bits)} bytes for {count} levels of {bits} bits, got {len(frame)}")
     stored = np.frombuffer(frame, dtype=np.uint8)
     per_byte = 8 // bits
     mask = np.uint8(2**bits - 1)
@@ -68,17 +68,17 @@ def unpack(frame: Frame, bits: int, count: int) -> np.ndarray:
     return flat[:count]
 
 
-def packed_bytes(count: int, bits: int) -> int:
+def count_packed_bytes(count: int, bits: int) -> int:
     """Size of `count` packed levels."""
     return (count * bits + 7) // 8
 
 
-def num_buckets(num_elements: int, bucket_elements: int) -> int:
+def count_buckets(num_elements: int, bucket_elements: int) -> int:
     """Number of buckets of a vector. The last may be shorter."""
     return -(-num_elements // bucket_elements)
 
 
-def bucket_sums(values: np.ndarray, bucket_elements: int) -> np.ndarray:
+def sum_buckets(values: np.ndarray, bucket_elements: int) -> np.ndarray:
     """float64 [B]: the sum of each bucket of values [n]."""
     if not values.size:
         return np.zeros(0)
@@ -107,7 +107,7 @@ class Qsgd:
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """B bits per element and a float32 per bucket. Raises InvalidTensor if a norm exceeds float32."""
-        norms = np.sqrt(bucket_sums(np.square(vector, dtype=np.float64), self._bucket))
+        norms = np.sqrt(sum_buckets(np.square(vector, dtype=np.float64), self._bucket))
         if norms.max(initial=0.0) > _LARGEST:
             raise InvalidTensor(f"the update's norm {norms.max():.3g} exceeds float32; clip the gradients")
         scales = norms.astype(np.float32)
@@ -121,8 +121,8 @@ class Qsgd:
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Decode each value as its bucket's norm times its level, divided by the number of levels. No value exceeds the norm."""
         check_received(compressed, self.num_frames)
-        parameters_of(compressed.header, AsIs)
-        scales = read_floats(compressed.frames[0], num_buckets(num_elements, self._bucket))
+        get_parameters(compressed.header, AsIs)
+        scales = read_floats(compressed.frames[0], count_buckets(num_elements, self._bucket))
         levels = unpack(compressed.frames[1], self._bits, num_elements)
         if (scales < 0).any() or levels.max(initial=0) > 2 * self._num_levels:
             raise MalformedMessage(
@@ -155,16 +155,16 @@ class Sign:
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """One bit per element and a float32 per bucket. Uses no randomness."""
-        sums = bucket_sums(np.abs(vector), self._bucket)
-        sizes = bucket_sums(np.ones(vector.size, dtype=np.float32), self._bucket)
+        sums = sum_buckets(np.abs(vector), self._bucket)
+        sizes = sum_buckets(np.ones(vector.size, dtype=np.float32), self._bucket)
         scales = (sums / sizes).astype(np.float32)
         return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack((vector < 0).view(np.uint8), 1)))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Decode each value as plus or minus its bucket's scale."""
         check_received(compressed, self.num_frames)
-        parameters_of(compressed.header, AsIs)
-        scales = read_floats(compressed.frames[0], num_buckets(num_elements, self._bucket))
+        get_parameters(compressed.header, AsIs)
+        scales = read_floats(compressed.frames[0], count_buckets(num_elements, self._bucket))
         if (scales < 0).any():
             raise MalformedMessage(f"sign: expected scales >= 0, got {scales.min():.3g}")
         signs = np.float32(1) - np.float32(2) * unpack(compressed.frames[1], 1, num_elements)

@@ -12,10 +12,10 @@ import numpy as np
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.training.compress.interface import CompressedUpdate, Operator, check_finite, check_received
 from drlctl.runtime.training.compress.quantisers import Uncompressed
-from drlctl.runtime.transport.codecs.interface import AS_IS, parameters_of
+from drlctl.runtime.transport.codecs.interface import AS_IS, get_parameters
 from drlctl.runtime.transport.codecs.raw import Sparse, TensorHeader
 from drlctl.runtime.transport.codecs.rice import read_mask, write_mask
-from drlctl.runtime.transport.codecs.topk import largest
+from drlctl.runtime.transport.codecs.topk import select_largest
 
 
 class _Sparsifier:
@@ -28,24 +28,24 @@ class _Sparsifier:
         self._values = values or Uncompressed()
         self.num_frames = 1 + self._values.num_frames
 
-    def num_kept(self, num_elements: int) -> int:
+    def count_kept(self, num_elements: int) -> int:
         """The number of elements to keep: k = ceil(density n)."""
         return min(num_elements, math.ceil(self.density * num_elements))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """The kept values at their positions, 0 elsewhere."""
         check_received(compressed, self.num_frames)
-        num_kept = parameters_of(compressed.header, Sparse).num_kept
-        if num_kept > self.num_kept(num_elements):
-            raise MalformedMessage(f"expected at most {self.num_kept(num_elements)} of {num_elements} elements, got {num_kept}")
+        num_kept = get_parameters(compressed.header, Sparse).num_kept
+        if num_kept > self.count_kept(num_elements):
+            raise MalformedMessage(f"expected at most {self.count_kept(num_elements)} of {num_elements} elements, got {num_kept}")
         values = self._values.decode(CompressedUpdate(header=AS_IS, frames=compressed.frames[1:]), num_kept)
         dense = np.zeros(num_elements, dtype=np.float32)
         dense[read_mask(compressed.frames[0], num_kept, num_elements)] = values
         return dense
 
-    def kept(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
+    def read_kept_mask(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """bool [num_elements]: the elements that were sent."""
-        return read_mask(compressed.frames[0], parameters_of(compressed.header, Sparse).num_kept, num_elements)
+        return read_mask(compressed.frames[0], get_parameters(compressed.header, Sparse).num_kept, num_elements)
 
     def _write(self, mask: np.ndarray, values: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         inner = self._values.encode(values, rng)
@@ -61,7 +61,7 @@ class LargestK(_Sparsifier):
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """Encode the k largest magnitudes. Among equal ones, the first are kept."""
-        mask = largest(vector, self.num_kept(vector.size))
+        mask = select_largest(vector, self.count_kept(vector.size))
         return self._write(mask, vector[mask], rng)
 
 
@@ -74,7 +74,7 @@ class RandomK(_Sparsifier):
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """Encode k random elements, scaled by n/k. Raises InvalidTensor if a scaled value exceeds float32."""
-        kept = self.num_kept(vector.size)
+        kept = self.count_kept(vector.size)
         mask = np.zeros(vector.size, dtype=np.bool_)
         mask[rng.choice(vector.size, kept, replace=False, shuffle=False)] = True
         with np.errstate(over="ignore"):

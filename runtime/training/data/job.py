@@ -32,7 +32,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
             return self.train
         if not 0 <= client < len(self.partition):
             raise InvalidConfig(f"client {client} does not exist; the data are divided among clients 0..{len(self.partition) - 1}")
-        return self.train.rows(self.partition[client])
+        return self.train.select_rows(self.partition[client])
 
 
 def load_job_data(job: FitJob) -> JobData:

@@ -28,7 +28,7 @@ from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import Finder, describe_unused, list_files
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
-from drlctl.runtime.pictures import Frame, Mode, PictureSpec, channels_first, convert_picture, find_pictures, read_pictures
+from drlctl.runtime.pictures import Frame, Mode, PictureSpec, convert_picture, find_pictures, put_channels_first, read_pictures
 from drlctl.runtime.training.data.allowed import AllowedDataset
 
 
@@ -45,13 +45,13 @@ def read_labelled(spec: DataSpec, facts: ModelFacts) -> Labelled:
     Raises InvalidDataset for data that cannot be read, do not fit the model's input, or have a class that the job lacks.
     """
     if isinstance(spec.source, AllowedDataset):
-        found = _of_dataset(spec.source.factory, spec, facts)
+        found = _read_dataset(spec.source.factory, spec, facts)
     elif spec.source in BUILT_IN:
-        found = _of_built_in(spec)
+        found = _read_built_in(spec)
     elif is_array_file(spec.source):
-        found = _of_arrays(Path(spec.source), spec)
+        found = _read_array_file(Path(spec.source), spec)
     else:
-        found = _of_folder(Path(spec.source), spec, facts)
+        found = _read_folder(Path(spec.source), spec, facts)
     if not len(found.train.labels):
         raise InvalidDataset(f"{spec.source} has no examples to train on, beside {len(found.held_back.labels)} that are held back")
     for part in found:
@@ -70,7 +70,7 @@ def _choose_finder(facts: ModelFacts) -> Finder:
     return find_pictures
 
 
-def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
+def map_job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
     """The job's index of each class name, int64 [N]. A numeric name is read as an index, unless the job has numeric class names.
 
     Raises InvalidDataset for other names.
@@ -81,13 +81,14 @@ def job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> 
         numbers |= {str(number): number for number in range(len(classes))}
     if unknown := sorted(set(names) - set(numbers)):
         raise InvalidDataset(
-            f"{source} has classes that the job lacks: {_some(unknown)}. The job has {_some(classes)}; rename or remove them, or name"
+            f"{source} has classes that the job lacks: {_format_some(unknown)}. The job has {_format_some(classes)};"
+            " rename or remove them, or name"
             " the job's classes with --classes"
         )
     return np.array([numbers[name] for name in names], np.int64)
 
 
-def _some(names: Sequence[str]) -> str:
+def _format_some(names: Sequence[str]) -> str:
     return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
@@ -95,9 +96,9 @@ def _is_held_back(key: bytes, share: float) -> bool:
     return int.from_bytes(hashlib.sha256(key).digest()[:4]) < share * 2**32
 
 
-def _divided(examples: Examples, is_held_back: Iterable[bool]) -> Labelled:
+def _split_held_back(examples: Examples, is_held_back: Iterable[bool]) -> Labelled:
     held = np.fromiter(is_held_back, bool)
-    return Labelled(examples.rows(~held), examples.rows(held))
+    return Labelled(examples.select_rows(~held), examples.select_rows(held))
 
 
 def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
@@ -115,7 +116,7 @@ def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
         raise InvalidDataset(f"{source} has values that are infinite or NaN; remove these examples")
 
 
-def _framing(facts: ModelFacts) -> tuple[Mode, Frame]:
+def _make_framing(facts: ModelFacts) -> tuple[Mode, Frame]:
     if facts.pictures is None:
         raise InvalidDataset(
             f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file, or, if it is"
@@ -129,7 +130,7 @@ def _framing(facts: ModelFacts) -> tuple[Mode, Frame]:
 # The formats
 
 
-def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
+def _read_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
     check_exists(folder)
     parts = list_files(folder, _choose_finder(facts))
     files = {file: name for part in parts.values() for file, name in part.items()}
@@ -139,19 +140,19 @@ def _of_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
     if len(train) == len(files):
         train = {file: name for file, name in files.items() if not _is_held_back(bytes(Path(name, file.name)), spec.held_back)}
     files = train | files  # those to train on come first, so that both parts are views of one array
-    labels = job_labels(files.values(), spec.classes, folder)
+    labels = map_job_labels(files.values(), spec.classes, folder)
     if facts.sampling_rate_hz:
         sounds = (read_samples(file, facts.sampling_rate_hz) for file in files)
         inputs = np.stack([fit_samples(sound, facts.input.shape, standardise=facts.standardises_sounds) for sound in sounds])
     else:
-        inputs = read_pictures(list(files), *_framing(facts))[:, None]
+        inputs = read_pictures(list(files), *_make_framing(facts))[:, None]
     examples = Examples(images=inputs, labels=labels)
-    return Labelled(examples.rows(slice(len(train))), examples.rows(slice(len(train), None)))
+    return Labelled(examples.select_rows(slice(len(train))), examples.select_rows(slice(len(train), None)))
 
 
-def _of_built_in(spec: DataSpec) -> Labelled:
+def _read_built_in(spec: DataSpec) -> Labelled:
     dataset = load_dataset(spec.source)
-    numbers = job_labels(dataset.classes, spec.classes, spec.source)
+    numbers = map_job_labels(dataset.classes, spec.classes, spec.source)
     train, test = (dataset.splits[part] for part in ("train", "test"))
     if spec.is_own:  # nothing else needs the part for validation
         validation = dataset.splits["validation"]
@@ -159,16 +160,16 @@ def _of_built_in(spec: DataSpec) -> Labelled:
     return Labelled(*(Examples(images=part.images, labels=numbers[part.labels]) for part in (train, test)))
 
 
-def _of_arrays(file: Path, spec: DataSpec) -> Labelled:
+def _read_array_file(file: Path, spec: DataSpec) -> Labelled:
     found = read_arrays(file)
     inputs, *others = found.inputs.values()
     if others or found.labels is None or inputs.shape[:1] != found.labels.shape:
         raise InvalidDataset(f"{file} must have one array [N, ...] with the inputs, and `labels` [N]")
-    examples = Examples(images=inputs[:, None], labels=_numbered(found.labels.tolist(), found.classes, spec, file))
-    return _divided(examples, (_is_held_back(row.tobytes(), spec.held_back) for row in inputs))
+    examples = Examples(images=inputs[:, None], labels=_number_labels(found.labels.tolist(), found.classes, spec, file))
+    return _split_held_back(examples, (_is_held_back(row.tobytes(), spec.held_back) for row in inputs))
 
 
-def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
+def _read_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
     """Read each item of a torch Dataset once. Its index decides whether it is held back, because augmentation may change its values."""
     dataset = import_factory(factory)()
     items = (dataset[index] for index in range(len(dataset)))
@@ -178,21 +179,21 @@ def _of_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
     inputs, labels = zip(*pairs, strict=True)
     while hasattr(dataset, "dataset") and not hasattr(dataset, "classes"):  # a Subset has the labels of the whole
         dataset = dataset.dataset
-    examples = Examples(images=np.stack(inputs)[:, None], labels=_numbered(labels, getattr(dataset, "classes", ()), spec, factory))
-    return _divided(examples, (_is_held_back(str(index).encode(), spec.held_back) for index in range(len(inputs))))
+    examples = Examples(images=np.stack(inputs)[:, None], labels=_number_labels(labels, getattr(dataset, "classes", ()), spec, factory))
+    return _split_held_back(examples, (_is_held_back(str(index).encode(), spec.held_back) for index in range(len(inputs))))
 
 
 def _as_array(value: Any, facts: ModelFacts) -> np.ndarray:
     if not isinstance(value, Image.Image):
         return np.asarray(value)
-    mode, frame = _framing(facts)
+    mode, frame = _make_framing(facts)
     picture = convert_picture(value, mode)
-    return channels_first(frame.fit(picture))
+    return put_channels_first(frame.fit(picture))
 
 
-def _numbered(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:
+def _number_labels(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:
     """The job's class index of each label. A label is a name, or an index into the data's own classes, or else into the job's."""
     classes = own_classes or spec.classes
     if wrong := [label for label in labels if not isinstance(label, str) and not 0 <= label < len(classes)]:
-        raise InvalidDataset(f"{source} has the label {wrong[0]}, expected 0..{len(classes) - 1} for {_some(classes)}")
-    return job_labels((label if isinstance(label, str) else str(classes[label]) for label in labels), spec.classes, source)
+        raise InvalidDataset(f"{source} has the label {wrong[0]}, expected 0..{len(classes) - 1} for {_format_some(classes)}")
+    return map_job_labels((label if isinstance(label, str) else str(classes[label]) for label in labels), spec.classes, source)

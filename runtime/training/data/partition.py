@@ -16,7 +16,7 @@ def iid(labels: np.ndarray, num_clients: int, rng: np.random.Generator) -> Parti
     Raises InvalidConfig for fewer examples than clients. Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 3.
     """
     _check_clients(labels, num_clients)
-    return _sorted(list(np.array_split(rng.permutation(labels.size), num_clients)))
+    return _sort_parts(list(np.array_split(rng.permutation(labels.size), num_clients)))
 
 
 def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random.Generator) -> Partition:
@@ -39,7 +39,7 @@ def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random
         counts = _draw_counts(quota, share, left, rng)
         parts.append(np.concatenate([pool[rest - count : rest] for pool, rest, count in zip(pools, left, counts, strict=True)]))
         left = left - counts
-    return _sorted(parts)
+    return _sort_parts(parts)
 
 
 def _draw_counts(quota: int, share: np.ndarray, left: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -54,7 +54,7 @@ def _draw_counts(quota: int, share: np.ndarray, left: np.ndarray, rng: np.random
     return counts
 
 
-def _sorted(parts: list[np.ndarray]) -> Partition:
+def _sort_parts(parts: list[np.ndarray]) -> Partition:
     return tuple(np.sort(part) for part in parts)
 
 

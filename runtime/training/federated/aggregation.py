@@ -13,16 +13,16 @@ from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import AirCost, FitJob, Role
 from drlctl.runtime.training.aggregation import find_aggregator
-from drlctl.runtime.training.aggregation.differential_privacy import account, private_mean
+from drlctl.runtime.training.aggregation.differential_privacy import account, compute_private_mean
 from drlctl.runtime.training.aggregation.drift import measure_drift
-from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
+from drlctl.runtime.training.aggregation.gradient_code import decode, make_encoding
 from drlctl.runtime.training.aggregation.over_the_air import receive
-from drlctl.runtime.training.aggregation.rules import values_of
+from drlctl.runtime.training.aggregation.rules import slice_updates
 from drlctl.runtime.training.aggregation.server_optimiser import ServerOptimiser, ServerState, decode_state, encode_state
 from drlctl.runtime.training.aggregation.update import Update, find_defect
-from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, cannot_resume, read_array, save_checkpoint, weights_file
+from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, find_weights_file, make_resume_error, read_array, save_checkpoint
 from drlctl.runtime.training.common.tasks import Save
-from drlctl.runtime.training.federated.sampling import num_drawn
+from drlctl.runtime.training.federated.sampling import count_drawn
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 from drlctl.runtime.training.tau.adaptive import combine_estimates
 
@@ -53,7 +53,7 @@ class Aggregation:
         stragglers = job.stragglers
         num_clients = job.data.num_clients
         is_coded = stragglers is not None and stragglers.rule == "coded"
-        self._code = encoding(num_clients, stragglers.tolerated) if stragglers is not None and is_coded else None
+        self._code = make_encoding(num_clients, stragglers.tolerated) if stragglers is not None and is_coded else None
         self._air_rng = np.random.default_rng([job.seed, AIR_SEED])
         self._noise = np.random.default_rng()  # not from job.seed: every node has it, and a restart would repeat the noise
 
@@ -66,12 +66,12 @@ class Aggregation:
         surface = combine_estimates(task.estimates, task.gradients) if task.estimates else None
         privacy = self._job.privacy
         if privacy is None:
-            updates, air = self._received(task)
+            updates, air = self._receive_updates(task)
             weights, self._state = self._aggregator.aggregate(task.weights, updates, self._state, self._num_trained)
-            drift = measure_drift(values_of(updates, slice(self._num_trained)))
+            drift = measure_drift(slice_updates(updates, slice(self._num_trained)))
             return Aggregated(job=task.job, weights=weights, surface=surface, drift=drift, air=air)
-        num_expected = num_drawn(self._job.sample_fraction, self._job.data.num_clients)  # public: independent of who took part
-        mean = private_mean(task.updates, privacy, float(num_expected), self._noise, self._num_trained)
+        num_expected = count_drawn(self._job.sample_fraction, self._job.data.num_clients)  # public: independent of who took part
+        mean = compute_private_mean(task.updates, privacy, float(num_expected), self._noise, self._num_trained)
         weights = np.add(task.weights, mean, dtype=np.float32)
         if (defect := find_defect(weights, self._num_parameters)) is not None:
             raise InvalidTensor(f"new weights are {defect}")
@@ -79,7 +79,7 @@ class Aggregation:
         epsilon = account(privacy, self._releases) if privacy.noise_multiplier else None
         return Aggregated(job=task.job, weights=weights, surface=surface, epsilon=epsilon)  # drift would reveal more about single updates
 
-    def _received(self, task: Aggregate) -> tuple[Sequence[Update], AirCost | None]:
+    def _receive_updates(self, task: Aggregate) -> tuple[Sequence[Update], AirCost | None]:
         """The updates that the aggregator gets. With a gradient code, or over the air, it gets only their sum."""
         if self._code is not None:
             return [decode(task.updates, task.places, self._code)], None
@@ -105,6 +105,6 @@ class Aggregation:
             if self._job.privacy is not None and (has_checkpoint or (folder / RELEASES_NAME).is_file()):
                 self._releases = msgspec.json.decode((folder / RELEASES_NAME).read_bytes(), type=_Releases)
             if has_checkpoint:
-                self._state = decode_state(read_array(weights_file(folder), "server").tobytes(), self._state)
+                self._state = decode_state(read_array(find_weights_file(folder), "server").tobytes(), self._state)
         except (OSError, ValueError, msgspec.MsgspecError, MalformedMessage) as exc:
-            raise cannot_resume(folder, exc) from exc
+            raise make_resume_error(folder, exc) from exc

@@ -115,8 +115,8 @@ class EdgeAggregator(RoleBase):
             weights = vectors[0]
         else:
             weights = None
-        self._rounds.base = BaseModel.of(vectors[1]) if len(vectors) > 1 else self._rounds.base
-        if (reason := self._reason_against(weights)) or weights is None:
+        self._rounds.base = BaseModel.from_vector(vectors[1]) if len(vectors) > 1 else self._rounds.base
+        if (reason := self._find_reason_against(weights)) or weights is None:
             self._outer = None
             return [*out, *self._give_up(message, reason, event.at_s)]
         self._outer = message
@@ -128,7 +128,7 @@ class EdgeAggregator(RoleBase):
         self._join_at_s = math.inf
         return [*out, *self._open(event.at_s)]
 
-    def _reason_against(self, weights: np.ndarray | None) -> str:
+    def _find_reason_against(self, weights: np.ndarray | None) -> str:
         if weights is None:
             return "the received weights do not fit this network"
         if self._needs_base and self._rounds.base is None:
@@ -165,7 +165,7 @@ class EdgeAggregator(RoleBase):
             job=self._job.name,
             weights=self._weights,
             updates=self._collected.updates,
-            upwards=self._header(self._collected) if last else None,
+            upwards=self._make_header(self._collected) if last else None,
             base=self._base,
             sent_round=self._sent_round,
         )
@@ -203,7 +203,7 @@ class EdgeAggregator(RoleBase):
             self._sums[name] = self._sums.get(name, 0.0) + value
         self._sums["loss"] = collected.loss
 
-    def _header(self, collected: Collected) -> UpdateHeader:
+    def _make_header(self, collected: Collected) -> UpdateHeader:
         assert self._outer is not None
         return UpdateHeader(
             client=self._ports.name,

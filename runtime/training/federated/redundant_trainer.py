@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from drlctl.runtime.training.aggregation.gradient_code import encoding
+from drlctl.runtime.training.aggregation.gradient_code import make_encoding
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare
 from drlctl.runtime.training.data.job import load_job_data
@@ -29,7 +29,7 @@ class RedundantTrainer(ClientTrainer):
         self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]
         self._trainers: list[LocalTrainer] = [self._make_local(data.part(part), part) for part in self._held]
         sizes = np.array([len(part) for part in data.partition])
-        self._factors = encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
+        self._factors = make_encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
 
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
         if self._factors is None:

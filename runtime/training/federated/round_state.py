@@ -72,7 +72,7 @@ class RoundState:
     def offer(self, update: Update, now_s: float) -> Refusal | None:
         """Accept an update and return None, or count it as refused and return the reason. The last expected update closes the round."""
         self.poll(now_s)
-        reason = self.reason_against(update.header, now_s) or self._reason_against_content(update)
+        reason = self.find_reason_against(update.header, now_s) or self._find_content_fault(update)
         if reason is not None:
             return self.refuse(reason)
         self._accepted[update.header.client] = update
@@ -80,7 +80,7 @@ class RoundState:
         self._close_when_enough()
         return None
 
-    def reason_against(self, header: UpdateHeader, now_s: float) -> Refusal | None:
+    def find_reason_against(self, header: UpdateHeader, now_s: float) -> Refusal | None:
         """Reason to refuse an update with this header now, whatever its content; None if the content has to be read."""
         config = self.config
         if header.client not in config.clients:
@@ -121,7 +121,7 @@ class RoundState:
             self._end()
         return self.phase
 
-    def stragglers(self) -> tuple[str, ...]:
+    def list_stragglers(self) -> tuple[str, ...]:
         """Sampled clients without an accepted update, in the order of sampling."""
         return tuple(client for client in self.config.clients if client not in self._accepted)
 
@@ -136,7 +136,7 @@ class RoundState:
         self.phase = "taken"
         return tuple(self._accepted[client] for client in sorted(self._accepted))
 
-    def _reason_against_content(self, update: Update) -> Refusal | None:
+    def _find_content_fault(self, update: Update) -> Refusal | None:
         if not has_sound_metrics(update.header.metrics):
             return "bad_metrics"
         if self.config.masked:

@@ -17,12 +17,12 @@ import numpy as np
 
 from drlctl.runtime.messages import Contribution, Declined, FitJob, Join, Masking, Round
 from drlctl.runtime.protocol.events import Instruction, Received
-from drlctl.runtime.training.aggregation.update import Update, credible_examples
+from drlctl.runtime.training.aggregation.update import Update, cap_claimed_examples
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import AGAIN_S, MAX_REASON_CHARS
 from drlctl.runtime.training.federated.round_state import Refusal, RoundConfig, RoundState
-from drlctl.runtime.training.federated.sampling import num_drawn, sample_uniformly
+from drlctl.runtime.training.federated.sampling import count_drawn, sample_uniformly
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
 from drlctl.runtime.training.tau.adaptive import ClientEstimate
 from drlctl.runtime.training.transfer.base_model import BaseModel
@@ -138,7 +138,7 @@ class Rounds:
     @property
     def quorum(self) -> int:
         """Minimum number of clients for a successful round."""
-        return self._quorum(self._num_drawn(len(self._expected)))
+        return self._quorum(self._count_drawn(len(self._expected)))
 
     def join(self, join: Join, peer: bytes, at_s: float) -> list[Instruction]:
         """A client has joined, for the first time or again. It gets the weights of the current round again if they seem lost.
@@ -197,14 +197,14 @@ class Rounds:
         if message.scoring in WITHOUT_STEPS:
             num_wanted = len(self._members)
         else:
-            num_wanted = self._num_drawn(len(self._expected))
+            num_wanted = self._count_drawn(len(self._expected))
         drawn = sample_uniformly(self.joined, min(num_wanted, len(self._members)), rng)
         config = RoundConfig(
             round=message.round,
             clients=drawn,
             num_parameters=self._num_parameters,
             quorum=min(self._quorum(len(drawn)), len(drawn)),
-            enough=min(stragglers.num_needed(len(self._expected)), len(drawn)) if stragglers is not None else None,
+            enough=min(stragglers.count_needed(len(self._expected)), len(drawn)) if stragglers is not None else None,
             deadline_at_s=at_s + min(self._job.round_deadline_s, message.reply_within_s),
             masked=self._job.secure_aggregation,
         )
@@ -213,7 +213,7 @@ class Rounds:
         self._open = current = _OpenRound(state=RoundState(config), opened_at_s=at_s, message=message, weights=weights, sampled=sampled)
         for name in drawn:
             self._members[name].timer.send(at_s)
-        absent = self._absent(at_s)
+        absent = self._find_absent(at_s)
         return [self._hand_out(current, name, at_s) for name in drawn if name not in absent]
 
     def on_contribution(self, event: Received, contribution: Contribution) -> list[Instruction]:
@@ -224,7 +224,7 @@ class Rounds:
         if current is None or name not in self._members:
             return out
         current.up_bytes += event.num_bytes
-        reason = current.state.reason_against(contribution.header, event.at_s) or ("duplicate" if name in current.decoding else None)
+        reason = current.state.find_reason_against(contribution.header, event.at_s) or ("duplicate" if name in current.decoding else None)
         if reason is not None:
             current.state.refuse(reason)
             return out
@@ -251,7 +251,7 @@ class Rounds:
             current.left_out[decoded.client] = f"its update is refused: {decoded.error or refusal}"
             current.state.give_up_on(decoded.client, heard_at_s)
         else:
-            self._members[decoded.client].timer.answered(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
+            self._members[decoded.client].timer.record_answer(heard_at_s, decoded.update.header.metrics.get("dwell_s", 0.0))
             if current.message.compare and decoded.estimate is not None and decoded.gradient is not None:
                 current.estimates[decoded.client] = (decoded.estimate, decoded.gradient)
         self._leave_out_absent(heard_at_s)
@@ -305,7 +305,7 @@ class Rounds:
         assert self.phase == "closed"
         updates = current.state.take()
         clients = tuple(update.header.client for update in updates)
-        examples = credible_examples({update.header.client: update.header.num_examples for update in updates}, self._job.max_claim)
+        examples = cap_claimed_examples({update.header.client: update.header.num_examples for update in updates}, self._job.max_claim)
         updates = tuple(_weigh(update, examples[update.header.client]) for update in updates)
         estimates = [
             (msgspec.structs.replace(current.estimates[name][0], num_examples=examples[name]), current.estimates[name][1])
@@ -327,7 +327,7 @@ class Rounds:
             estimates=tuple(estimate for estimate, _ in estimates),
             gradients=tuple(gradient for _, gradient in estimates),
             clients=clients,
-            missing=current.state.stragglers(),
+            missing=current.state.list_stragglers(),
             left_out={name: "it has not joined" for name in self._expected if name not in self._members} | current.left_out,
             refused=dict(current.state.num_refused),
             loss=float(losses @ weights / weights.sum()),
@@ -341,19 +341,19 @@ class Rounds:
 
     # ------------------------------------------------------------ details
 
-    def _absent(self, at_s: float) -> set[str]:
+    def _find_absent(self, at_s: float) -> set[str]:
         return {name for name, member in self._members.items() if self._notices_absence and at_s - member.alive_at_s > ABSENT_S}
 
     def _leave_out_absent(self, at_s: float) -> None:
         if self._notices_absence and self._open is not None and not self._open.decoding:
-            self._open.state.end_without(self._absent(at_s), needs_quorum=not self.only_scores)
+            self._open.state.end_without(self._find_absent(at_s), needs_quorum=not self.only_scores)
 
     def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
         member = self._members[name]
         config = current.state.config
         within_s = max(0.0, config.deadline_at_s - at_s)
         message = msgspec.structs.replace(current.message, client=name, reply_within_s=within_s, masking=self._masking(name))
-        sent = self._ports.down(member.peer, message, self._payload(current, member))
+        sent = self._ports.down(member.peer, message, self._pack_payload(current, member))
         member.sent_at_s = at_s
         member.heard_at_s = 0.0
         current.down_bytes += sent.num_bytes
@@ -366,7 +366,7 @@ class Rounds:
             return ""
         return self.base.digest
 
-    def _payload(self, current: _OpenRound, member: Member) -> Payload:
+    def _pack_payload(self, current: _OpenRound, member: Member) -> Payload:
         if self.base is None or member.base_digest == self.base.digest:
             return pack_weights([current.weights])
         return pack_weights([current.weights, self.base.vector])
@@ -383,13 +383,13 @@ class Rounds:
     def _masking(self, client: str) -> Masking | None:
         return None
 
-    def _num_drawn(self, num_clients: int) -> int:
-        return num_drawn(self._job.sample_fraction, num_clients)
+    def _count_drawn(self, num_clients: int) -> int:
+        return count_drawn(self._job.sample_fraction, num_clients)
 
     def _quorum(self, num_drawn: int) -> int:
         stragglers = self._job.stragglers
         if stragglers is not None and stragglers.rule == "coded":
-            return stragglers.num_needed(len(self._expected))
+            return stragglers.count_needed(len(self._expected))
         return max(1, math.ceil(self._job.quorum_fraction * num_drawn))
 
 

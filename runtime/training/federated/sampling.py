@@ -9,7 +9,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput
 
 
-def num_drawn(fraction: float, num_clients: int) -> int:
+def count_drawn(fraction: float, num_clients: int) -> int:
     """Number of clients in a round: `fraction` of `num_clients`, rounded, at least one."""
     return max(1, round(fraction * num_clients))
 

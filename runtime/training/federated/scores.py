@@ -8,7 +8,7 @@ from collections.abc import Collection
 from drlctl.runtime.messages import Tally
 
 
-def pooled(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:
+def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:
     """Return (accuracy, mean loss) over the examples of all tallies, or (None, None) if there are no examples."""
     total = sum(tally.num_examples for tally in tallies)
     if not total:

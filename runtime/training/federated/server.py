@@ -39,9 +39,9 @@ from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared, Save, Saved
 from drlctl.runtime.training.federated.rounds import Collected, Rounds
-from drlctl.runtime.training.federated.scores import pooled
+from drlctl.runtime.training.federated.scores import pool_tallies
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decoded, Evaluate, Evaluated
-from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, TauState, round_report
+from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, TauState, make_round_report
 from drlctl.runtime.training.transfer.base_model import BaseModel
 
 UNSAVED_ROUNDS = 2
@@ -60,8 +60,8 @@ class FederatedServer(RoleBase):
         self._clients = clients
         self._initial_loss = prepared.initial_loss
         self._rounds = self._make_rounds(clients, prepared.num_parameters)
-        self._rounds.base = BaseModel.of(prepared.base) if prepared.base is not None else None
-        self._controller = _controller(job)
+        self._rounds.base = BaseModel.from_vector(prepared.base) if prepared.base is not None else None
+        self._controller = _make_controller(job)
         self._compares = job.tau.rule == "adaptive" and job.architecture != "hierarchical"  # edges do not forward gradients
         self._tau = prepared.tau or self._controller.start()
         if job.tau.rule == "fixed":  # the checkpoint may be from a start with another tau
@@ -113,7 +113,7 @@ class FederatedServer(RoleBase):
             case Evaluated():
                 return self._on_evaluated(result, at_s)
             case Saved(error=error):
-                self._progress.saved(error)
+                self._progress.note_saved(error)
                 return []
             case _:
                 return []
@@ -163,12 +163,12 @@ class FederatedServer(RoleBase):
                 return self._aggregate(at_s)
             return []
         if rounds.phase == "failed":
-            return self._again(at_s, rounds.failure)
+            return self._retry(at_s, rounds.failure)
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
         """Complete the record of the current weights. If they are final, first have the clients compare them with the initial weights."""
-        accuracy, loss = pooled(self._scores.values())
+        accuracy, loss = pool_tallies(self._scores.values())
         if not self._is_comparing and (self._progress.is_over or self._progress.reaches_target(accuracy)):
             self._is_comparing = True
             return self._open(at_s)
@@ -176,7 +176,7 @@ class FederatedServer(RoleBase):
 
     def _open(self, at_s: float) -> list[Instruction]:
         self._attempt += 1
-        tau = self._progress.decided_tau(otherwise=self._tau.tau)
+        tau = self._progress.choose_tau(otherwise=self._tau.tau)
         self._tau = TauState(tau=tau, spent=self._tau.spent, surface=self._tau.surface)
         records = self._progress.records
         message = Round(
@@ -188,15 +188,15 @@ class FederatedServer(RoleBase):
             reply_within_s=self._job.round_deadline_s,
             compare=self._compares,
             num_rounds=self._progress.num_rounds,
-            loss=self._last_loss(),
+            loss=self._find_last_loss(),
             drift=records[-1].drift if records else None,
-            scoring=self._scoring(),
+            scoring=self._choose_scoring(),
         )
         if self._is_comparing and self._first_weights is not None:
             return self._rounds.open(message, self._first_weights, at_s)
         return self._rounds.open(message, self._weights, at_s)
 
-    def _scoring(self) -> Scoring:
+    def _choose_scoring(self) -> Scoring:
         if self._job.data.is_own and not self._progress.num_rounds:
             return "first"
         if not self._job.data.is_own or self._unsaved is None:
@@ -225,12 +225,12 @@ class FederatedServer(RoleBase):
             if len(score.outcomes) == len(self._by_class):
                 self._by_class += score.outcomes
 
-    def _last_loss(self) -> float | None:
+    def _find_last_loss(self) -> float | None:
         """The loss of the last evaluated weights. Excludes diverged rounds, whose weights are discarded."""
         evaluated = [record.test_loss for record in reversed(self._progress.records)]
         return next((loss for loss in (*evaluated, self._initial_loss) if loss is not None and math.isfinite(loss)), None)
 
-    def _again(self, at_s: float, reason: str) -> list[Instruction]:
+    def _retry(self, at_s: float, reason: str) -> list[Instruction]:
         if self._progress.try_again(reason):
             return self._open(at_s)
         return []
@@ -254,13 +254,13 @@ class FederatedServer(RoleBase):
         if collected is None:
             return []
         if result.weights is None:
-            return self._again(at_s, result.error)
+            return self._retry(at_s, result.error)
         record = self._record(collected, result, at_s)
         if self._job.data.is_own and not self._progress.num_rounds:
-            _, self._initial_loss = pooled(self._scores.values())
+            _, self._initial_loss = pool_tallies(self._scores.values())
         self._scores = {}
         others_s = collected.transfer_s + record.waiting_s
-        self._tau = self._controller.next(self._tau, round_report(record.tau, collected.compute_s, others_s, result.surface))
+        self._tau = self._controller.next(self._tau, make_round_report(record.tau, collected.compute_s, others_s, result.surface))
         if not self._tau.discard:
             self._weights = result.weights
         else:
@@ -270,14 +270,14 @@ class FederatedServer(RoleBase):
         self._progress.add(record, finished=self._tau.finished, then_evaluated=evaluated, then_saved=True)
         save = Save(job=self._job.name, weights=self._weights, records=self._progress.records, attempt=self._attempt, tau=self._tau)
         if not evaluated:
-            return [*self._next(at_s), save]
+            return [*self._open_next(at_s), save]
         self._unsaved = save
         if self._job.data.is_own:
             return self._open(at_s)
         evaluate = Evaluate(job=self._job.name, weights=self._weights)
         if self._waits:
             return [evaluate]
-        return [*self._next(at_s), evaluate]
+        return [*self._open_next(at_s), evaluate]
 
     def _on_evaluated(self, result: Evaluated, at_s: float) -> list[Instruction]:
         save = self._unsaved
@@ -288,11 +288,11 @@ class FederatedServer(RoleBase):
             comparison = VersionOutcomes(self._by_class.tolist(), self._by_client)
         else:
             comparison = None
-        self._progress.evaluated(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
-        out = self._next(at_s) if self._waits else []
+        self._progress.add_evaluation(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
+        out = self._open_next(at_s) if self._waits else []
         return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._advance(at_s)]
 
-    def _next(self, at_s: float) -> list[Instruction]:
+    def _open_next(self, at_s: float) -> list[Instruction]:
         if self._progress.is_over:
             return []
         return self._open(at_s)
@@ -307,7 +307,7 @@ class FederatedServer(RoleBase):
         return RoundRecord(
             round=self._progress.num_rounds + 1,
             tau=self._tau.tau,
-            at_s=self._progress.lasted_s(at_s),
+            at_s=self._progress.compute_elapsed_s(at_s),
             clients=collected.clients,
             missing=collected.missing,
             loss=collected.loss,
@@ -326,7 +326,7 @@ class FederatedServer(RoleBase):
         )
 
 
-def _controller(job: FitJob) -> TauController:
+def _make_controller(job: FitJob) -> TauController:
     if job.tau.rule == "adaptive":
         return AdaptiveTau(learning_rate=job.local.learning_rate, budget=job.tau.budget_s, phi=job.tau.phi, max_tau=job.tau.max_tau)
     return FixedTau(tau=job.tau.tau)

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated
-from drlctl.runtime.training.federated.update_codec import UpdateCodec, codec_seed
+from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
 
 if TYPE_CHECKING:
     from drlctl.runtime.training.federated.server_network import ServerNetwork
@@ -36,10 +36,10 @@ class ServerTrainer:
             self._tested = ServerNetwork(prepare)
             _, loss = self._tested.evaluate(self.prepared.weights)
             self.prepared = msgspec.structs.replace(self.prepared, initial_loss=loss)
-        self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, codec_seed(prepare))
+        self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, derive_codec_seed(prepare))
         self._aggregation = Aggregation(job, self.prepared.num_parameters, prepare.role, self.num_trained)
         if self._folder is not None and prepare.role == "root":
-            self.prepared = resumed(self.prepared, self._folder)
+            self.prepared = resume_prepared(self.prepared, self._folder)
             self._aggregation.restore(self._folder)
         elif self._folder is not None:
             self._codec.restore(self._folder)
@@ -78,7 +78,7 @@ class ServerTrainer:
 def _take_first_weights(prepare: Prepare, num_parameters: int) -> Prepared:
     if prepare.role != "root":
         return Prepared(job=prepare.job.name, num_parameters=num_parameters)
-    weights, frozen = prepare.start_weights()
+    weights, frozen = prepare.read_start_weights()
     return Prepared(
         job=prepare.job.name, num_parameters=num_parameters, weights=weights, first_weights=weights, base=frozen if frozen.size else None
     )

@@ -16,14 +16,14 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import Tally, UpdateHeader
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, spec_of_client
+from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import compute_logits, count_outcomes, make_job_network, score_logits
 from drlctl.runtime.training.common.tasks import EVALUATION, AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.data.labelled import describe_left_out
 from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
-from drlctl.runtime.training.transfer.features import Features, separable_head
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, derive_codec_seed
+from drlctl.runtime.training.transfer.features import Features, find_separable_head
 from drlctl.runtime.training.transfer.received import ReceivedBase
 from drlctl.runtime.transport.codecs.payload import unpack
 
@@ -41,27 +41,27 @@ class ClientTrainer:
         self._after_step = after_step
         self._hardware = prepare.hardware
         network = make_job_network(job).to(prepare.hardware.device)
-        self._base = ReceivedBase(flat.frozen(network))
+        self._base = ReceivedBase(flat.list_frozen(network))
         data = load_job_data(job)
         train = data.part(prepare.client)
-        self._held_back = data.test if job.data.is_own else train.rows(slice(0))
+        self._held_back = data.test if job.data.is_own else train.select_rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
         """Number of rounds -> the logits of the held-back examples, only for the weights that were measured last."""
         self._features: list[Features] = []
         has_copies = job.stragglers is not None and job.stragglers.copies
-        if not has_copies and (head := separable_head(job, network, train)) is not None:
+        if not has_copies and (head := find_separable_head(job, network, train)) is not None:
             self._features = [Features(network, head, examples) for examples in (train, self._held_back)]
             train, self._held_back = (features.examples for features in self._features)
             network = head
         self._network = network
         """The module that local steps train: the whole network, or only its head on stored features."""
-        self._codec = UpdateCodec(job, flat.num_elements(network), flat.num_trainable(network), codec_seed(prepare))
+        self._codec = UpdateCodec(job, flat.count_elements(network), flat.count_trainable(network), derive_codec_seed(prepare))
         self._local = self._make_local(train, prepare.client)
         if self._folder is not None:
             self._restore(self._folder)
         self.prepared = Prepared(
             job=job.name,
-            num_parameters=flat.num_elements(network),
+            num_parameters=flat.count_elements(network),
             num_examples=self._local.num_examples,
             base_digest=self._base.digest,
             num_held_back=len(self._held_back.labels),
@@ -70,7 +70,7 @@ class ClientTrainer:
         )
 
     def _make_local(self, examples: Examples, part: int) -> LocalTrainer:
-        return LocalTrainer(self._network, examples, spec_of_client(self._job, part), self._hardware)
+        return LocalTrainer(self._network, examples, make_client_spec(self._job, part), self._hardware)
 
     def _restore(self, folder: Path) -> None:
         self._codec.restore(folder)
@@ -126,7 +126,7 @@ class ClientTrainer:
         )
 
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
-        num_steps = self._local.steps_of_round(task.tau)
+        num_steps = self._local.count_round_steps(task.tau)
         return self._local.run(weights, num_steps, lambda kind: self._after_step(task.round, kind), compare=task.compare)
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:

@@ -88,7 +88,7 @@ class UpdateCodec:
             delta = np.concatenate([delta, statistics]) if statistics.size else delta
         except (DrlctlError, msgspec.MsgspecError, ValueError, TypeError) as exc:
             return msgspec.structs.replace(about, error=str(exc))
-        return msgspec.structs.replace(about, update=Update(header=header, delta=delta), **self._estimate(task, gradient))
+        return msgspec.structs.replace(about, update=Update(header=header, delta=delta), **self._read_estimate(task, gradient))
 
     def _take_statistics(self, tensors: list[np.ndarray]) -> np.ndarray:
         """Remove and return the last tensor, if the network has running statistics. Raises InvalidInput if it is invalid."""
@@ -100,7 +100,7 @@ class UpdateCodec:
             raise InvalidInput(f"running statistics are {defect}: expected finite float32 [{expected}], got {statistics.dtype}")
         return statistics
 
-    def _estimate(self, task: Decode, gradient: np.ndarray | None) -> dict[str, object]:
+    def _read_estimate(self, task: Decode, gradient: np.ndarray | None) -> dict[str, object]:
         """The client's estimate, if its gradient sketch is valid."""
         values = task.contribution.estimate
         if values is None or gradient is None or gradient.dtype != np.float32 or gradient.shape != (self._sketch.size,):
@@ -125,7 +125,7 @@ class UpdateCodec:
         self._memory = msgspec.structs.replace(memory, num_elements=size, residual=memory.residual[:size], momentum=memory.momentum[:size])
 
 
-def codec_seed(prepare: Prepare) -> int:
+def derive_codec_seed(prepare: Prepare) -> int:
     """Seed of a node's random compressor, different for each sender: from the number of a client, or the name of an edge."""
     if prepare.client >= 0:
         return prepare.client + 1

@@ -19,7 +19,7 @@ from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.progress import ServerProgress
 from drlctl.runtime.training.common.role import AGAIN_S, RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
-from drlctl.runtime.training.gossip.sum_weight import GossipState, weighted_consensus
+from drlctl.runtime.training.gossip.sum_weight import GossipState, compute_consensus
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.retry import RetransmissionTimer
@@ -78,7 +78,7 @@ class GossipObserver(RoleBase):
             return []
         received = self._assessing
         self._assessing = None
-        self._progress.add(self._record(received, result, at_s))
+        self._progress.add(self._make_record(received, result, at_s))
         self._round_states_bytes = self._sent_bytes = 0
         self._next_round = min(self._next_round + self._job.evaluate_every, self._job.rounds)
         return self._assess(at_s)
@@ -105,7 +105,7 @@ class GossipObserver(RoleBase):
         """The mean of the peers' last known weights. A `local` job has none."""
         if not self._latest or self._job.architecture == "local":
             return None
-        return weighted_consensus(list(self._latest.values())).astype(np.float32)
+        return compute_consensus(list(self._latest.values())).astype(np.float32)
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of the job."""
@@ -120,7 +120,7 @@ class GossipObserver(RoleBase):
             return self._begin(at_s)
         timer = self._timers.get(name)
         if is_other or timer is None:  # peers that have begun send no Join, so this one was restarted
-            return [self._begin_with(name, at_s)]
+            return [self._start_peer(name, at_s)]
         if at_s < timer.due_at_s:
             return []
         timer.send_again(at_s)
@@ -130,9 +130,9 @@ class GossipObserver(RoleBase):
         quorum = math.ceil(self._job.quorum_fraction * len(self._names))
         if not self._progress.try_to_begin(tuple(self._peers), len(self._names), quorum, at_s):
             return []
-        return [self._begin_with(name, at_s) for name in self._peers]
+        return [self._start_peer(name, at_s) for name in self._peers]
 
-    def _begin_with(self, name: str, at_s: float) -> Instruction:
+    def _start_peer(self, name: str, at_s: float) -> Instruction:
         self._timers[name] = RetransmissionTimer(AGAIN_S)
         self._timers[name].send(at_s)
         return self._hand_out(name)
@@ -189,20 +189,20 @@ class GossipObserver(RoleBase):
         states = tuple(GossipState(weight=state.weight, vector=received.vectors[name]) for name, state in sorted(received.states.items()))
         return [Assess(job=self._job.name, states=states)]
 
-    def _record(self, received: _RoundStates, result: Assessed, at_s: float) -> RoundRecord:
+    def _make_record(self, received: _RoundStates, result: Assessed, at_s: float) -> RoundRecord:
         states = received.states.values()
         weights = np.array([state.num_examples for state in states], dtype=np.float64)
         losses = np.array([state.metrics["loss"] for state in states])
         by_wan = self._job.root == "cloud"
 
-        def total(name: str) -> float:
+        def sum_metric(name: str) -> float:
             return math.fsum(state.metrics.get(name, 0.0) for state in states)
 
-        refused = {"dropped": round(total("dropped")), "unreadable": len(received.unreadable)}
+        refused = {"dropped": round(sum_metric("dropped")), "unreadable": len(received.unreadable)}
         return RoundRecord(
             round=self._next_round,
             tau=self._job.tau.tau,
-            at_s=self._progress.lasted_s(at_s),
+            at_s=self._progress.compute_elapsed_s(at_s),
             clients=tuple(sorted(received.states)),
             missing=tuple(name for name in self._names if name not in received.states),
             loss=float(losses @ weights / weights.sum()),
@@ -211,9 +211,9 @@ class GossipObserver(RoleBase):
             compute_s=max(state.metrics.get("compute_s", 0.0) for state in states),
             transfer_s=max(state.metrics.get("transfer_s", 0.0) for state in states),
             waiting_s=0.0,
-            up_bytes=(round(total("up_bytes")), self._round_states_bytes if by_wan else 0),
-            down_bytes=(round(total("down_bytes")), self._sent_bytes if by_wan else 0),
-            device_joules=total("joules"),
+            up_bytes=(round(sum_metric("up_bytes")), self._round_states_bytes if by_wan else 0),
+            down_bytes=(round(sum_metric("down_bytes")), self._sent_bytes if by_wan else 0),
+            device_joules=sum_metric("joules"),
             refused={name: count for name, count in refused.items() if count},
             consensus_distance=result.consensus_distance,
         )

@@ -20,7 +20,7 @@ from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
-from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, random_peer, ring_peer, send_half, start_gossip
+from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, pick_random_peer, pick_ring_peer, send_half, start_gossip
 from drlctl.runtime.training.gossip.tasks import GossipDone, GossipSteps
 
 MAX_WAITING = 64
@@ -75,7 +75,7 @@ class GossipPeer(RoleBase):
         if due:
             out += self._report_state(result, at_s)
         if self._round < self._job.rounds:
-            return [*out, *self._next()]
+            return [*out, *self._start_round()]
         return out
 
     def tick(self, at_s: float) -> list[Instruction]:
@@ -110,7 +110,7 @@ class GossipPeer(RoleBase):
         self._tau = message.tau
         self._round = message.round
         self._join_at_s = math.inf
-        return [*out, *self._next()]
+        return [*out, *self._start_round()]
 
     def _on_gossip(self, event: Received, message: Gossip) -> list[Instruction]:
         self._received_bytes += event.num_bytes
@@ -123,7 +123,7 @@ class GossipPeer(RoleBase):
             del self._waiting[:-MAX_WAITING]
         return self._ports.acknowledge(event)
 
-    def _next(self) -> list[Instruction]:
+    def _start_round(self) -> list[Instruction]:
         assert self._state is not None
         self._round += 1
         incoming = tuple(self._waiting)
@@ -136,9 +136,9 @@ class GossipPeer(RoleBase):
             return []
         count = len(self._peers)
         if self._job.peers == "ring":
-            target = ring_peer(self._index, count)
+            target = pick_ring_peer(self._index, count)
         else:
-            target = random_peer(self._index, count, self._rng)
+            target = pick_random_peer(self._index, count, self._rng)
         kept, half = send_half(self._state)
         message = Gossip(request_id=0, job=self._job.name, source=self._ports.name, target=self._peers[target], weight=half.weight)
         sent = self._ports.up(message, pack_weights([half.vector]), at_s)

@@ -61,25 +61,25 @@ def receive(state: GossipState, message: GossipState) -> GossipState:
     return GossipState(weight=total, vector=mixed.astype(np.float32))
 
 
-def ring_peer(node: int, num_nodes: int) -> int:
+def pick_ring_peer(node: int, num_nodes: int) -> int:
     """The next node on the ring."""
     return (node + 1) % num_nodes
 
 
-def random_peer(node: int, num_nodes: int, rng: np.random.Generator) -> int:
+def pick_random_peer(node: int, num_nodes: int, rng: np.random.Generator) -> int:
     """Pick one of the other nodes uniformly at random. There must be at least two nodes."""
     return int((node + 1 + rng.integers(num_nodes - 1)) % num_nodes)
 
 
-def weighted_consensus(states: Sequence[GossipState]) -> np.ndarray:
+def compute_consensus(states: Sequence[GossipState]) -> np.ndarray:
     """sum w x / sum w over nodes and messages in transit, float64 [P]. Gossip conserves it."""
     weights = np.array([state.weight for state in states])
     return np.asarray(weights / weights.sum() @ np.stack([state.vector for state in states]).astype(np.float64))
 
 
-def consensus_distance(states: Sequence[GossipState]) -> float:
+def compute_consensus_distance(states: Sequence[GossipState]) -> float:
     """Weighted root mean square distance from the weighted mean. Sending and receiving never increase it."""
     weights = np.array([state.weight for state in states])
     vectors = np.stack([state.vector for state in states]).astype(np.float64)
-    squared = np.square(vectors - weighted_consensus(states)).sum(axis=1)
+    squared = np.square(vectors - compute_consensus(states)).sum(axis=1)
     return float(np.sqrt(weights @ squared / weights.sum()))

@@ -9,11 +9,11 @@ import numpy as np
 
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
-from drlctl.runtime.training.common.local import LocalTrainer, spec_of_client
+from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network, make_server_network
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
+from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 
 
@@ -25,8 +25,8 @@ class PeerTrainer:
         network = make_job_network(job)
         self._prepare = prepare
         self._after_step = after_step
-        self._local = LocalTrainer(network, load_job_data(job).part(prepare.client), spec_of_client(job, prepare.client))
-        self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(network), num_examples=self._local.num_examples)
+        self._local = LocalTrainer(network, load_job_data(job).part(prepare.client), make_client_spec(job, prepare.client))
+        self.prepared = Prepared(job=job.name, num_parameters=flat.count_elements(network), num_examples=self._local.num_examples)
 
     def time_step(self) -> float:
         """Duration of a local step, measured without changing the weights."""
@@ -53,7 +53,7 @@ class ObserverTrainer:
         self._is_local = job.architecture == "local"
         self._network = make_server_network(prepare)
         self._test = load_job_data(job).test
-        self.prepared = Prepared(job=job.name, num_parameters=flat.num_elements(self._network), weights=flat.to_vector(self._network))
+        self.prepared = Prepared(job=job.name, num_parameters=flat.count_elements(self._network), weights=flat.to_vector(self._network))
 
     def assess(self, task: Assess) -> Assessed:
         """Measure the consensus distance of the trained parameters, and the accuracy and loss of the peers' mean weights.
@@ -63,11 +63,11 @@ class ObserverTrainer:
         if self._is_local:
             vectors = [state.vector for state in task.states]
         else:
-            vectors = [weighted_consensus(task.states).astype(np.float32)]
+            vectors = [compute_consensus(task.states).astype(np.float32)]
         accuracy, loss = np.mean([self._evaluate(vector) for vector in vectors], axis=0).tolist()
-        num_trained = flat.num_trainable(self._network)
+        num_trained = flat.count_trainable(self._network)
         trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]
-        return Assessed(job=task.job, accuracy=accuracy, test_loss=loss, consensus_distance=consensus_distance(trained))
+        return Assessed(job=task.job, accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
 
     def _evaluate(self, weights: np.ndarray) -> tuple[float, float]:
         flat.from_vector(self._network, weights)

@@ -95,13 +95,13 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         """N runs before their first round."""
         return ModelledRuns(self, num_runs)
 
-    def after_round(self, useful_steps: Array, excess: Array, taus: npt.NDArray[Any]) -> tuple[Array, Array]:
+    def apply_round(self, useful_steps: Array, excess: Array, taus: npt.NDArray[Any]) -> tuple[Array, Array]:
         """Useful steps and excess loss after one more round.  All arrays are [n]."""
         kept = np.exp(-taus / self.excess_steps)
         floor = self.excess * (taus / REFERENCE_TAU) ** self.excess_power
         return useful_steps + taus / (1 + (taus / self.half_tau) ** self.saturation), kept * excess + (1 - kept) * floor
 
-    def loss(self, useful_steps: Array, excess: Array) -> Array:
+    def predict_loss(self, useful_steps: Array, excess: Array) -> Array:
         """Expected loss of the global weights."""
         left: Array = (1 + (useful_steps / self.knee_steps) ** self.sharpness) ** -self.decay
         return self.least_loss + (self.initial_loss - self.least_loss) * left + excess
@@ -119,9 +119,9 @@ class ModelledRuns:
         """Run one more round of `taus` [n] local steps in the runs with these indices.  `compare` adds the estimates for adaptive tau."""
         model = self._model
         before = self.loss[runs]
-        state = model.after_round(self._useful_steps[runs], self._excess[runs], taus)
+        state = model.apply_round(self._useful_steps[runs], self._excess[runs], taus)
         self._useful_steps[runs], self._excess[runs] = state
-        self.loss[runs] = model.loss(*state)
+        self.loss[runs] = model.predict_loss(*state)
         odds = model.drift_odds.at(taus, before)
         if compare:
             estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True)

@@ -35,8 +35,8 @@ def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Ar
         taus[: len(recording.rounds), column] = [record.tau for record in recording.rounds]
     useful_steps, excess = np.zeros((2, len(taus) + 1, len(recordings)))
     for row, of_round in enumerate(taus):
-        useful_steps[row + 1], excess[row + 1] = model.after_round(useful_steps[row], excess[row], of_round)
-    losses = model.loss(useful_steps[1:], excess[1:])
+        useful_steps[row + 1], excess[row + 1] = model.apply_round(useful_steps[row], excess[row], of_round)
+    losses = model.predict_loss(useful_steps[1:], excess[1:])
     return [losses[: len(recording.rounds), column] for column, recording in enumerate(recordings)]
 
 
@@ -50,50 +50,54 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
         raise InvalidInput(
             f"the fit needs at least {len(_FITTED)} recorded rounds, got {num_rounds}; wait for more, or increase record_s in [job]"
         )
-    recorded = _recorded(recordings)
+    recorded = _collect_losses(recordings)
     if not np.isfinite(recorded).all():
         raise InvalidInput("a run has losses that are not finite; leave out runs that diverged")
     initial_loss = max(float(np.mean([recording.initial_loss for recording in recordings])), MIN_LOSS)
     lowest = min(float(recorded.min()), initial_loss)
     first = ConvergenceModel(initial_loss=initial_loss, least_loss=lowest / 2, excess=lowest / 4)
     start = np.log([getattr(first, name) for name in _FITTED])
-    weights = _weights(recordings)
+    weights = _compute_weights(recordings)
 
-    def model_of(logarithms: Array) -> ConvergenceModel:
+    def make_model(logarithms: Array) -> ConvergenceModel:
         values = dict(zip(_FITTED, np.exp(logarithms).tolist(), strict=True))
         values["least_loss"] = min(values["least_loss"], 0.99 * initial_loss)
         return msgspec.structs.replace(first, **values)
 
-    def residuals(logarithms: Array) -> Array:
-        off = np.log(np.concatenate(predict(model_of(logarithms), recordings)) / recorded)
+    def compute_residuals(logarithms: Array) -> Array:
+        off = np.log(np.concatenate(predict(make_model(logarithms), recordings)) / recorded)
         return np.concatenate([weights * off, PRIOR_WEIGHT * (logarithms - start)])
 
-    model = model_of(least_squares(residuals, start, bounds=(start - _RANGES, start + _RANGES), max_nfev=60).x)
-    surface = (_power_law(recordings, _estimate(0)), _power_law(recordings, _estimate(1)), _power_law(recordings, _estimate(2)))
-    return msgspec.structs.replace(model, drift_odds=_power_law(recordings, _drift_odds), surface=surface)
+    model = make_model(least_squares(compute_residuals, start, bounds=(start - _RANGES, start + _RANGES), max_nfev=60).x)
+    surface = (
+        _fit_power_law(recordings, _make_surface_getter(0)),
+        _fit_power_law(recordings, _make_surface_getter(1)),
+        _fit_power_law(recordings, _make_surface_getter(2)),
+    )
+    return msgspec.structs.replace(model, drift_odds=_fit_power_law(recordings, _compute_drift_odds), surface=surface)
 
 
-def relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:
+def compute_relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:
     """|predicted - recorded| / recorded loss of every round of the runs, preferably ones that the model was not fitted to."""
-    return np.abs(np.concatenate(predict(model, recordings)) / _recorded(recordings) - 1)
+    return np.abs(np.concatenate(predict(model, recordings)) / _collect_losses(recordings) - 1)
 
 
-def _weights(recordings: Sequence[Recording]) -> Array:
+def _compute_weights(recordings: Sequence[Recording]) -> Array:
     """Weight of each round's residual. The squares sum to the same value in every run, and in total to the number of rounds."""
     mean = sum(len(recording.rounds) for recording in recordings) / len(recordings)
     return np.concatenate([np.full(len(recording.rounds), np.sqrt(mean / len(recording.rounds))) for recording in recordings])
 
 
-def _recorded(recordings: Sequence[Recording]) -> Array:
-    return np.maximum(np.concatenate([recording.losses() for recording in recordings]), MIN_LOSS)
+def _collect_losses(recordings: Sequence[Recording]) -> Array:
+    return np.maximum(np.concatenate([recording.list_losses() for recording in recordings]), MIN_LOSS)
 
 
-def _power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord], float | None]) -> PowerLaw:
+def _fit_power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord], float | None]) -> PowerLaw:
     """Fit a power law by ridge regression on the logarithms, using the rounds with a value > 0.  Without any, the law is the constant 1."""
     rows = [
         (record.tau, max(loss, MIN_LOSS), value)
         for recording in recordings
-        for record, loss in zip(recording.rounds, (recording.initial_loss, *recording.losses()), strict=False)
+        for record, loss in zip(recording.rounds, (recording.initial_loss, *recording.list_losses()), strict=False)
         if (value := value_of(record))
     ]
     if not rows:
@@ -105,11 +109,11 @@ def _power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRecord]
     return PowerLaw(scale=float(np.exp(means[2] - powers @ means[:2])), of_tau=float(powers[0]), of_loss=float(powers[1]))
 
 
-def _drift_odds(record: RoundRecord) -> float | None:
+def _compute_drift_odds(record: RoundRecord) -> float | None:
     if record.drift is not None and record.drift < 1:
         return record.drift / (1 - record.drift)
     return None
 
 
-def _estimate(index: int) -> Callable[[RoundRecord], float | None]:
+def _make_surface_getter(index: int) -> Callable[[RoundRecord], float | None]:
     return lambda record: record.surface[index] if record.surface is not None else None

@@ -39,7 +39,7 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Cost of one client's rounds, and the progress of all clients. Raises InvalidProfile for impossible times and sizes."""
 
     digest: str
-    """Digest of the job (`job_digest`). A profile is valid only for this job."""
+    """Digest of the job (`hash_job`). A profile is valid only for this job."""
     step_s: float
     """Duration of a local step on the device, including its emulated slowdown, while no requests run."""
     up_bytes: float
@@ -61,7 +61,7 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidProfile(f"a training job's aggregation_s must be finite and >= 0, got {self.aggregation_s}")
 
 
-def job_digest(job: FitJob) -> str:
+def hash_job(job: FitJob) -> str:
     """SHA-256 of all settings that affect the cost and the progress of a round. Excludes tau and the number of rounds."""
     measured = msgspec.structs.replace(job, name="fit", tau=TauSpec(), rounds=1, target_accuracy=None, folder="")
     return hashlib.sha256(msgspec.json.encode(measured, order="deterministic")).hexdigest()

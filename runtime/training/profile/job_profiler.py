@@ -10,8 +10,8 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
-from drlctl.runtime.training.profile.convergence_fit import fit, relative_errors
-from drlctl.runtime.training.profile.job_profile import JobProfile, RunError, job_digest
+from drlctl.runtime.training.profile.convergence_fit import compute_relative_errors, fit
+from drlctl.runtime.training.profile.job_profile import JobProfile, RunError, hash_job
 from drlctl.runtime.training.profile.recording import Recording
 
 
@@ -27,7 +27,7 @@ def profile_job(
     records = [record for recording in held_out for record in recording.rounds]
     if not records:
         raise InvalidInput("profiling a training job needs recorded rounds, got none")
-    step_s = step_s_of(records)
+    step_s = measure_step_s(records)
     up_bytes, down_bytes = (  # [0]: on the uplink
         float(np.median([getattr(record, name)[0] / len(record.clients) for record in records])) for name in ("up_bytes", "down_bytes")
     )
@@ -40,23 +40,26 @@ def profile_job(
     ]
     model = fit(fitted)
     return JobProfile(
-        digest=job_digest(job),
+        digest=hash_job(job),
         step_s=step_s,
         up_bytes=up_bytes,
         down_bytes=down_bytes,
         aggregation_s=max(0.0, float(np.median(server_s or [0.0]))) + wan_s(up_bytes, down_bytes),
         loss_model=model,
-        errors=(*(_error(model, one, held_out=False) for one in fitted), *(_error(model, one, held_out=True) for one in held_out)),
+        errors=(
+            *(_measure_error(model, one, held_out=False) for one in fitted),
+            *(_measure_error(model, one, held_out=True) for one in held_out),
+        ),
     )
 
 
-def step_s_of(records: Sequence[RoundRecord]) -> float:
+def measure_step_s(records: Sequence[RoundRecord]) -> float:
     """Median duration of a local step."""
     return float(np.median([record.compute_s / record.tau for record in records]))
 
 
-def _error(model: ConvergenceModel, recording: Recording, *, held_out: bool) -> RunError:
-    errors = relative_errors(model, [recording])
+def _measure_error(model: ConvergenceModel, recording: Recording, *, held_out: bool) -> RunError:
+    errors = compute_relative_errors(model, [recording])
     taus = {record.tau for record in recording.rounds}
     return RunError(
         tau=taus.pop() if len(taus) == 1 else None,

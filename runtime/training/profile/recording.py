@@ -28,6 +28,6 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True):
         if skipped:
             raise InvalidInput(f"rounds {skipped[:5]} have no test loss; set the job's evaluate_every to 1")
 
-    def losses(self) -> list[float]:
+    def list_losses(self) -> list[float]:
         """Loss on the test split after each round; not finite if the run diverged."""
         return [record.test_loss for record in self.rounds if record.test_loss is not None]

@@ -31,7 +31,7 @@ from drlctl.runtime.protocol.events import Instruction, Received
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.federated.tasks import Aggregate
 from drlctl.runtime.training.secure.tasks import Unmask
-from drlctl.runtime.transport.frames import num_bytes
+from drlctl.runtime.transport.frames import count_frame_bytes
 
 ExchangePhase = Literal["keys", "shares", "updates", "revealing", "revealed", "lost"]
 Loss = Literal["too_few_keys", "too_few_shares", "too_few_revealed"]
@@ -78,7 +78,7 @@ class MaskExchange:
             number=self._numbers[client], num_clients=len(self._numbers), threshold=self._threshold, weight=self._weights[client]
         )
 
-    def cost(self) -> MaskingCost:
+    def get_cost(self) -> MaskingCost:
         """Return the bytes and the time that masking has taken so far in this round."""
         return MaskingCost(up_bytes=self._up_bytes, down_bytes=self._down_bytes, exchange_s=self._exchange_s, reveal_s=self._reveal_s)
 
@@ -124,7 +124,7 @@ class MaskExchange:
             return []
         if self.phase == "revealing":
             self._lose("too_few_revealed")
-        self.gone |= self._awaited()
+        self.gone |= self._find_awaited()
         return self._advance(at_s)
 
     def ask(self, survivors: tuple[str, ...], at_s: float) -> list[Instruction]:
@@ -161,7 +161,7 @@ class MaskExchange:
             self.deadline_at_s = math.inf
             self._reveal_s = at_s - self._since_s
 
-    def _awaited(self) -> set[str]:
+    def _find_awaited(self) -> set[str]:
         """Clients whose answer is missing in this step."""
         if self.phase == "keys":
             return set(self._numbers) - set(self._keys) - self.gone
@@ -170,13 +170,13 @@ class MaskExchange:
         return set()
 
     def _advance(self, at_s: float) -> list[Instruction]:
-        if self.phase not in {"keys", "shares"} or self._awaited():
+        if self.phase not in {"keys", "shares"} or self._find_awaited():
             return []
         if self.phase == "keys":
-            return self._after_keys(at_s)
-        return self._after_shares(at_s)
+            return self._finish_keys(at_s)
+        return self._finish_shares(at_s)
 
-    def _after_keys(self, at_s: float) -> list[Instruction]:
+    def _finish_keys(self, at_s: float) -> list[Instruction]:
         self._keys = {name: self._keys[name] for name in self._numbers if name in self._keys and name not in self.gone}
         if len(self._keys) < self._threshold:
             return self._lose("too_few_keys")
@@ -185,7 +185,7 @@ class MaskExchange:
         book = {self._numbers[name]: pair for name, pair in self._keys.items()}
         return [self._send(name, KeyBook(job=self._job.name, client=name, round=self._round, keys=book)) for name in self._keys]
 
-    def _after_shares(self, at_s: float) -> list[Instruction]:
+    def _finish_shares(self, at_s: float) -> list[Instruction]:
         if len(self._shares) < self._threshold:
             return self._lose("too_few_shares")
         self.phase = "updates"
@@ -205,5 +205,5 @@ class MaskExchange:
 
     def _send(self, client: str, message: Message) -> Instruction:
         send = self._ports.down_control(self._peer_of(client), message)
-        self._down_bytes += num_bytes(send.frames)
+        self._down_bytes += count_frame_bytes(send.frames)
         return send

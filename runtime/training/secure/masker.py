@@ -40,7 +40,7 @@ def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[in
     return 4 * len(job.data.classes), num_trained, len(PLACES) * (num_parameters - num_trained)
 
 
-def secure_config(num_clients: int, threshold: int, num_parameters: int) -> SecureConfig:
+def make_secure_config(num_clients: int, threshold: int, num_parameters: int) -> SecureConfig:
     """The settings of a round, equal at server and clients. Uses as many fractional bits as the sum allows."""
     bits = 31 - math.ceil(math.log2(LARGEST * num_clients))
     return SecureConfig(num_clients=num_clients, threshold=threshold, num_parameters=num_parameters, fraction_bits=bits)
@@ -68,9 +68,9 @@ class Masker:
             case Round():
                 return MaskKeys(job=job, client=client, round=number, keys=self._begin(message))
             case KeyBook():
-                return KeyShares(job=job, client=client, round=number, sealed=self._of(number).share_keys(message.keys))
+                return KeyShares(job=job, client=client, round=number, sealed=self._get_client(number).share_keys(message.keys))
             case Survivors():
-                answer = self._of(number).unmask(message.numbers)
+                answer = self._get_client(number).unmask(message.numbers)
                 return Revealed(
                     job=job,
                     client=client,
@@ -89,19 +89,21 @@ class Masker:
         for place in PLACES:
             digits.append(np.trunc(rest / place) * UNIT)
             rest = np.fmod(rest, place)
-        masked = self._of(number).mask(np.concatenate([values, *digits]), sealed)
+        masked = self._get_client(number).mask(np.concatenate([values, *digits]), sealed)
         return pack_weights([masked.view(np.int32)])
 
     def _begin(self, message: Round) -> KeyPair:
         place = message.masking
         if place is None:
             raise InvalidInput(f"round {message.round} has no masking settings")
-        self._client = SecureClient(secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy)
+        self._client = SecureClient(
+            make_secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy
+        )
         self._round = message.round
         self._weight = place.weight
-        return self._client.public_keys()
+        return self._client.get_public_keys()
 
-    def _of(self, number: int) -> SecureClient:
+    def _get_client(self, number: int) -> SecureClient:
         if self._client is None or number != self._round:
             raise InvalidInput(f"this client has no secrets of round {number}")
         return self._client
@@ -124,16 +126,16 @@ def read_masked(task: Decode, num_parameters: int) -> Decoded:
     return msgspec.structs.replace(about, update=Update(header=header, delta=tensors[0].view(np.uint32)))
 
 
-def unmasked_mean(task: Unmask, num_parameters: int) -> Update:
+def unmask_mean(task: Unmask, num_parameters: int) -> Update:
     """The survivors' weighted mean, in the form of one client's update.
 
     Raises RoundFailed if too few survivors revealed shares, MalformedMessage for shares that do not give a key, InvalidTensor if the mean
     is not finite in float32.
     """
     updates = task.masked.updates
-    config = secure_config(len(task.numbers), task.threshold, num_parameters)
+    config = make_secure_config(len(task.numbers), task.threshold, num_parameters)
     masked = {task.numbers[update.header.client]: update.delta for update in updates}
-    revealed = {number: _unmasking(number, answer) for number, answer in task.revealed.items()}
+    revealed = {number: _read_unmasking(number, answer) for number, answer in task.revealed.items()}
     total = remove_masks(config, task.keys, task.sharers, masked, revealed)
     weight = math.fsum(task.weights[update.header.client] for update in updates)
     mean = (total / weight).astype(np.float32)
@@ -142,7 +144,7 @@ def unmasked_mean(task: Unmask, num_parameters: int) -> Update:
     return Update(header=msgspec.structs.replace(updates[0].header, client="sum", num_examples=1), delta=mean)
 
 
-def _unmasking(number: int, answer: Revealed) -> Unmasking:
+def _read_unmasking(number: int, answer: Revealed) -> Unmasking:
     try:
         return Unmasking(
             mask_keys={owner: Share(x=number, y=y) for owner, y in answer.mask_keys.items()},

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from drlctl.runtime.messages import MIN_HIDDEN, Declined, Masking, Round
 from drlctl.runtime.protocol.events import Instruction, Received
-from drlctl.runtime.training.aggregation.update import credible_examples
+from drlctl.runtime.training.aggregation.update import cap_claimed_examples
 from drlctl.runtime.training.federated.rounds import Rounds, RoundsPhase
 from drlctl.runtime.training.secure.exchange import MaskExchange
 
@@ -68,7 +68,7 @@ class SecureRounds(Rounds):
         if message.scoring == "only":
             self.exchange = None
             return
-        examples = credible_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
+        examples = cap_claimed_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
         if message.scoring == "compare":  # outcomes are summed without weights
             examples = dict.fromkeys(drawn, 1)
         threshold = self._quorum(len(drawn))

@@ -52,7 +52,7 @@ class SecureServer(FederatedServer):
             self._waiting = self._collected = None
             if self._is_comparing:
                 return self._on_scored(at_s)
-            return self._again(at_s, self._masked.failure)
+            return self._retry(at_s, self._masked.failure)
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
@@ -79,7 +79,7 @@ class SecureServer(FederatedServer):
     def _record(self, collected: Collected, result: Aggregated, at_s: float) -> RoundRecord:
         record = super()._record(collected, result, at_s)
         assert self._masked.exchange is not None
-        cost = self._masked.exchange.cost()
+        cost = self._masked.exchange.get_cost()
         by_wan = self._job.root == "cloud"
         up, down = ((uplink + more, wan + more if by_wan else 0) for (uplink, wan), more in (
             (record.up_bytes, cost.up_bytes), (record.down_bytes, cost.down_bytes)

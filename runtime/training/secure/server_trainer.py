@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregated, Decode, Decoded
-from drlctl.runtime.training.secure.masker import PLACES, UNIT, count_masked, read_masked, unmasked_mean
+from drlctl.runtime.training.secure.masker import PLACES, UNIT, count_masked, read_masked, unmask_mean
 from drlctl.runtime.training.secure.tasks import Unmask
 
 
@@ -24,8 +24,8 @@ class UnmaskingTrainer(ServerTrainer):
         return read_masked(task, sum(self._sizes))
 
     def unmask(self, task: Unmask) -> Aggregated:
-        """New weights from the unmasked mean, and the sum of the outcomes. Raises the errors of `unmasked_mean`."""
-        mean = unmasked_mean(task, sum(self._sizes))
+        """New weights from the unmasked mean, and the sum of the outcomes. Raises the errors of `unmask_mean`."""
+        mean = unmask_mean(task, sum(self._sizes))
         outcomes, trained, digits = np.split(mean.delta, np.cumsum(self._sizes[:2]))
         statistics = PLACES @ digits.reshape(len(PLACES), -1) / UNIT
         update = replace(mean, delta=np.concatenate([trained, statistics], dtype=np.float32))

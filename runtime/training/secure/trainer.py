@@ -19,7 +19,7 @@ class MaskingTrainer(ClientTrainer):
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
-        self._sizes = count_masked(prepare.job, self.prepared.num_parameters, flat.num_trainable(self._network))
+        self._sizes = count_masked(prepare.job, self.prepared.num_parameters, flat.count_trainable(self._network))
         self._masker = Masker(sum(self._sizes))
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:

@@ -86,7 +86,7 @@ class SplitClient(RoleBase):
             tau=current.tau,
             loss=result.loss,
             dwell_s=at_s - current.heard_at_s,
-            metrics=self._metrics(current, at_s) if result.answer == "part" else {},
+            metrics=self._collect_metrics(current, at_s) if result.answer == "part" else {},
         )
         current.payload = result.payload
         current.give_up_at_s = at_s + self._job.step_deadline_s * (1 + self._job.step_retries)
@@ -136,7 +136,7 @@ class SplitClient(RoleBase):
             if current is not None and (current.round, current.heard.leg) == (message.round, "part"):
                 return []  # a repeated message at the start of the round
             self._current = current = _ClientRound(round=message.round, tau=message.tau, began_at_s=at_s, heard=message, heard_at_s=at_s)
-            return [self._task(message, payload)]
+            return [self._make_task(message, payload)]
         if current is None or current.sent is None or not _follows(message, current.sent, self._job.labels_stay):
             return []
         current.transfer_s += max(0.0, at_s - current.sent_at_s - message.dwell_s)
@@ -149,9 +149,9 @@ class SplitClient(RoleBase):
         current.heard_at_s = at_s
         current.sent = None
         current.resend_at_s = math.inf
-        return [self._task(message, payload)]
+        return [self._make_task(message, payload)]
 
-    def _task(self, message: SplitStep, payload: Payload) -> SplitTask:
+    def _make_task(self, message: SplitStep, payload: Payload) -> SplitTask:
         return SplitTask(
             job=self._job.name,
             client=self._ports.name,
@@ -179,7 +179,7 @@ class SplitClient(RoleBase):
         self._join_at_s = at_s + REJOIN_S
         return self._decline(current.round, reason)
 
-    def _metrics(self, current: _ClientRound, at_s: float) -> dict[str, float]:
+    def _collect_metrics(self, current: _ClientRound, at_s: float) -> dict[str, float]:
         """Cost of the round so far, without the last message."""
         joules = self._ports.joules(current.compute_s, current.sent_bytes, current.sending_s)
         return {"compute_s": current.compute_s, "transfer_s": current.transfer_s, "dwell_s": at_s - current.began_at_s, "joules": joules}

@@ -25,7 +25,7 @@ class ClientModel(nn.Module):
 
     def __init__(self, network: StagedCnn, cut: int) -> None:
         super().__init__()
-        self._ends = _early_ends(network, cut)
+        self._ends = _find_early_ends(network, cut)
         self.stages = nn.ModuleList(islice(network.stages, cut))
         self.heads = nn.ModuleList(islice(network.heads, len(self._ends)))
 
@@ -44,7 +44,7 @@ class ServerModel(nn.Module):
 
     def __init__(self, network: StagedCnn, cut: int) -> None:
         super().__init__()
-        early = len(_early_ends(network, cut))
+        early = len(_find_early_ends(network, cut))
         self._cut = cut
         self._ends = network.exit_ends[early:]
         self.stages = nn.ModuleList(islice(network.stages, cut, None))
@@ -95,17 +95,17 @@ def _cut(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
     return nn.Sequential(*stages[:cut]), nn.Sequential(*stages[cut:])
 
 
-def _early_ends(network: StagedCnn, cut: int) -> tuple[int, ...]:
+def _find_early_ends(network: StagedCnn, cut: int) -> tuple[int, ...]:
     """Ends of the exits before the cut. The last exit is always after it."""
     return tuple(end for end in network.exit_ends[:-1] if end <= cut)
 
 
 def _check(front: nn.Module, back: nn.Module) -> None:
-    if not flat.trainable(front) or not flat.trainable(back):
+    if not flat.list_trainable(front) or not flat.list_trainable(back):
         raise InvalidDecision("nothing is left to train on one side of the cut; cut elsewhere, or freeze fewer layers")
-    if _ids(front.parameters()) & _ids(back.parameters()):
+    if _collect_ids(front.parameters()) & _collect_ids(back.parameters()):
         raise InvalidModel("stages on both sides of the cut share weights; cut where they do not")
 
 
-def _ids(parameters: Iterable[nn.Parameter]) -> set[int]:
+def _collect_ids(parameters: Iterable[nn.Parameter]) -> set[int]:
     return {id(parameter) for parameter in parameters}

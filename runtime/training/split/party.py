@@ -35,7 +35,7 @@ class Party:
 
     def forward(self, inputs: Tensors) -> Tensors:
         """Activations after the party's last stage. Keeps the graph for `backward`."""
-        self._inputs = tuple(_leaf(array) for array in inputs)
+        self._inputs = tuple(_make_leaf(array) for array in inputs)
         output = self._module(*(each.clone() for each in self._inputs))  # the first layer may work in place, which a leaf forbids
         self._outputs = (output,) if isinstance(output, torch.Tensor) else tuple(output)
         return tuple(value.detach().numpy() for value in self._outputs)
@@ -62,7 +62,7 @@ class Party:
         return tuple(np.zeros(tuple(each.shape), np.float32) if each.grad is None else each.grad.numpy() for each in inputs)
 
 
-def loss_and_gradient(logits: Tensors, labels: np.ndarray) -> tuple[float, Tensors]:
+def compute_loss_and_gradient(logits: Tensors, labels: np.ndarray) -> tuple[float, Tensors]:
     """Mean cross-entropy of logits [N, C] for int64 labels [N], and its gradient. Computed by the owner of the labels.
 
     For several exits, the loss is the sum over their logits, as in `drlctl.runtime.models.learn.train.objective`.
@@ -73,13 +73,13 @@ def loss_and_gradient(logits: Tensors, labels: np.ndarray) -> tuple[float, Tenso
     num_classes = min(each.shape[1] for each in logits)
     if labels.size == 0 or labels.dtype != np.int64 or not 0 <= labels.min() <= labels.max() < num_classes:
         raise InvalidTensor(f"expected int64 labels [N >= 1] in 0..{num_classes - 1}, got {labels.dtype}{list(labels.shape)}")
-    leaves = [_leaf(each) for each in logits]
+    leaves = [_make_leaf(each) for each in logits]
     loss = torch.stack([functional.cross_entropy(leaf, torch.tensor(labels)) for leaf in leaves]).sum()
     torch.autograd.backward(loss)
     gradients = [leaf.grad for leaf in leaves]
     return loss.item(), tuple(gradient.numpy() for gradient in gradients if gradient is not None)
 
 
-def _leaf(array: np.ndarray) -> torch.Tensor:
+def _make_leaf(array: np.ndarray) -> torch.Tensor:
     tensor = torch.tensor(array)
     return tensor.requires_grad_(tensor.is_floating_point())

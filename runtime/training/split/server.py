@@ -104,7 +104,7 @@ class SplitSession:
         """Whether the client has not answered since its part of the weights was sent. In that state only the split server retransmits."""
         return not self.busy and self.heard == (0, "weights")
 
-    def metrics(self, at_s: float) -> dict[str, float]:
+    def collect_metrics(self, at_s: float) -> dict[str, float]:
         """Collect the round's metrics for the server above.
 
         Transfers are those between the client and the split server. The compute time is the sum of both sides.
@@ -177,18 +177,18 @@ class SplitServerRole(RoleBase):
     def tick(self, at_s: float) -> list[Instruction]:
         """Drop clients that have been silent for longer than they would retry, and repeat first messages without an answer."""
         out: list[Instruction] = []
-        for client in [name for name, session in self._sessions.items() if at_s >= self._silent_at_s(session)]:
+        for client in [name for name, session in self._sessions.items() if at_s >= self._find_silent_at_s(session)]:
             step, leg = self._sessions[client].due
             out.extend(self._fail(client, f"{client} fell silent before {leg} of step {step}"))
         for client, session in self._sessions.items():
-            if at_s >= self._resend_at_s(session):
-                out.extend(self._again(client, session, at_s))
+            if at_s >= self._find_resend_at_s(session):
+                out.extend(self._send_reply(client, session, at_s))
         return out
 
     @property
     def next_tick_at_s(self) -> float:
         """Time at which the next client counts as silent, or the next first message is repeated."""
-        return min((min(self._silent_at_s(each), self._resend_at_s(each)) for each in self._sessions.values()), default=math.inf)
+        return min((min(self._find_silent_at_s(each), self._find_resend_at_s(each)) for each in self._sessions.values()), default=math.inf)
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The joined clients, and the last round."""
@@ -209,7 +209,7 @@ class SplitServerRole(RoleBase):
             return out
         if session.heard == (0, "weights"):  # its part was sent, possibly to a closed connection
             moved = known is not None and known.peer != peer and session.waits_for_first_leg
-            return [*out, *(self._again(join.client, session, at_s) if moved else [])]
+            return [*out, *(self._send_reply(join.client, session, at_s) if moved else [])]
         return [*out, self._begin(join.client, session.round, session.weights, session.arrived_at_s)]
 
     def _on_round(self, event: Received, message: Round) -> list[Instruction]:
@@ -226,7 +226,7 @@ class SplitServerRole(RoleBase):
 
     def _begin(self, client: str, message: Round, weights: Payload, at_s: float) -> Instruction:
         self._sessions[client] = SplitSession(round=message, weights=weights, arrived_at_s=at_s)
-        return self._task(client, message, 0, "weights", weights)
+        return self._make_task(client, message, 0, "weights", weights)
 
     def _on_leg(self, event: Received, message: SplitStep) -> list[Instruction]:
         client = self._clients.get(message.client)
@@ -234,28 +234,28 @@ class SplitServerRole(RoleBase):
         if client is not None:
             client.peer = event.peer
         if session is None or session.round.round != message.round:
-            return [self._without_session(event.peer, client, message)]
+            return [self._answer_stray_step(event.peer, client, message)]
         match session.react(message, event.at_s, event.num_bytes):
             case "compute":
                 if message.leg == "activations" and not self._job.labels_stay and event.payload.frames:
                     session.label_bytes += memoryview(event.payload.frames[-1]).nbytes
-                return [self._task(message.client, session.round, message.step, message.leg, event.payload)]
+                return [self._make_task(message.client, session.round, message.step, message.leg, event.payload)]
             case "again":
-                return self._again(message.client, session, event.at_s)
+                return self._send_reply(message.client, session, event.at_s)
             case _:
                 return []
 
-    def _without_session(self, peer: bytes, client: _Client | None, message: SplitStep) -> Instruction:
+    def _answer_stray_step(self, peer: bytes, client: _Client | None, message: SplitStep) -> Instruction:
         """Acknowledge a repeated last message; otherwise decline, because one side has restarted."""
         if client is not None and client.finished == message.round and message.leg == "part":
-            return self._done(peer, message.client, message.round, message.step, message.tau, 0.0)
+            return self._send_done(peer, message.client, message.round, message.step, message.tau, 0.0)
         return self._decline_down(
             peer, message.client, message.round, f"{self._ports.name} has no state of this round, it may have restarted"
         )
 
     # ------------------------------------------------------------ sending
 
-    def _task(self, client: str, message: Round, step: int, segment: Segment, payload: Payload) -> SplitTask:
+    def _make_task(self, client: str, message: Round, step: int, segment: Segment, payload: Payload) -> SplitTask:
         return SplitTask(
             job=self._job.name, client=client, round=message.round, step=step, tau=message.tau, segment=segment, payload=payload
         )
@@ -273,9 +273,9 @@ class SplitServerRole(RoleBase):
             tau=session.round.tau,
             dwell_s=dwell_s,
         )
-        return self._again(name, session, at_s)
+        return self._send_reply(name, session, at_s)
 
-    def _again(self, name: str, session: SplitSession, at_s: float) -> list[Instruction]:
+    def _send_reply(self, name: str, session: SplitSession, at_s: float) -> list[Instruction]:
         """Send the last answer, for the first time or again."""
         if session.reply is None:
             return []
@@ -294,24 +294,24 @@ class SplitServerRole(RoleBase):
             round=done.round,
             num_examples=client.num_examples,
             num_local_steps=session.round.tau,
-            metrics=session.metrics(at_s),
+            metrics=session.collect_metrics(at_s),
         )
         message = Contribution(request_id=0, job=self._job.name, header=header, compressor=self._job.compressor, parameters=done.parameters)
         sent = self._ports.up(message, done.payload, at_s)
         dwell_s = at_s - session.heard_at_s
-        done_message = self._done(client.peer, name, done.round, done.step, session.round.tau, dwell_s)
+        done_message = self._send_done(client.peer, name, done.round, done.step, session.round.tau, dwell_s)
         return [*([sent.send] if sent is not None else []), done_message]  # if unsent, the server counts it as missing
 
-    def _done(self, peer: bytes, name: str, number: int, step: int, tau: int, dwell_s: float) -> Instruction:
+    def _send_done(self, peer: bytes, name: str, number: int, step: int, tau: int, dwell_s: float) -> Instruction:
         message = SplitStep(request_id=0, job=self._job.name, client=name, round=number, step=step, leg="done", tau=tau, dwell_s=dwell_s)
         return self._ports.down_control(peer, message)
 
-    def _silent_at_s(self, session: SplitSession) -> float:
+    def _find_silent_at_s(self, session: SplitSession) -> float:
         if session.busy:
             return math.inf
         return session.alive_at_s + self._job.step_deadline_s * (2 + self._job.step_retries)  # longer than the client retries
 
-    def _resend_at_s(self, session: SplitSession) -> float:
+    def _find_resend_at_s(self, session: SplitSession) -> float:
         if session.waits_for_first_leg:
             return session.sent_at_s + self._job.step_deadline_s
         return math.inf

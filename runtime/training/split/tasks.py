@@ -49,7 +49,7 @@ class SplitDone(TrainingResult, frozen=True, kw_only=True):
     compute_s: float = 0.0
 
 
-def answer_to(task: SplitTask, answer: Segment, payload: Payload, loss: float | None = None) -> SplitDone:
+def make_answer(task: SplitTask, answer: Segment, payload: Payload, loss: float | None = None) -> SplitDone:
     """Make the result of a task, with an answer that belongs to the same step."""
     return SplitDone(
         job=task.job,

@@ -20,8 +20,8 @@ from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.local import load_training, save_training, spec_of_client
-from drlctl.runtime.training.common.minibatches import minibatch, step_randomness
+from drlctl.runtime.training.common.local import load_training, make_client_spec, save_training
+from drlctl.runtime.training.common.minibatches import draw_minibatch, seed_step_randomness
 from drlctl.runtime.training.common.network import make_job_network, take_examples
 from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.common.parts import pack_weights
@@ -29,8 +29,8 @@ from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model
-from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
-from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, answer_to
+from drlctl.runtime.training.split.party import Party, Tensors, compute_loss_and_gradient
+from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, make_answer
 from drlctl.runtime.transport.codecs.payload import unpack
 
 
@@ -61,12 +61,12 @@ class SplitHalf:
 
     def forward(self, inputs: Tensors) -> Tensors:
         """The activations to send."""
-        with step_randomness(self._seed, self.num_steps):
+        with seed_step_randomness(self._seed, self.num_steps):
             return self._party.forward(inputs)
 
     def backward(self, gradients: Tensors) -> Tensors:
         """Take a step, and return the gradients to send."""
-        with step_randomness(self._seed, self.num_steps):
+        with seed_step_randomness(self._seed, self.num_steps):
             out = self._party.backward(gradients)
         self.num_steps += 1
         return out
@@ -87,21 +87,21 @@ class SplitDevice:
         examples = load_job_data(job).part(prepare.client)
         self._images = examples.array[:, 0]
         self._labels = examples.labels
-        self._spec = spec_of_client(job, prepare.client)
+        self._spec = make_client_spec(job, prepare.client)
         self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.model_facts)
-        self._half = SplitHalf(self._front, self._spec, _path(prepare.folder, prepare.node))
-        self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.num_elements(self._front))
+        self._half = SplitHalf(self._front, self._spec, _locate_half(prepare.folder, prepare.node))
+        self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.count_elements(self._front))
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         tensors = tuple(unpack(task.payload).tensors)
         match task.segment:
             case "part":
-                self._half.begin(task.round, _only(tensors))
+                self._half.begin(task.round, _get_only_tensor(tensors))
                 done = self._advance(task, task.step)
             case "logits":
-                loss, gradients = loss_and_gradient(tensors, self._labels[self._batch()])
-                done = answer_to(task, "logit_gradients", pack_weights(gradients), loss)
+                loss, gradients = compute_loss_and_gradient(tensors, self._labels[self._pick_batch()])
+                done = make_answer(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
                 done = self._advance(task, task.step + 1)
@@ -114,17 +114,17 @@ class SplitDevice:
         """Answer with the activations of this step or, after the last step, with the client's part of the weights."""
         if step == task.tau:
             self._half.save()
-            done = answer_to(task, "part", pack_weights([flat.to_vector(self._front)]))
+            done = make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
         else:
-            done = answer_to(task, "activations", pack_weights(self._activations()))
+            done = make_answer(task, "activations", pack_weights(self._compute_activations()))
         return msgspec.structs.replace(done, answer_step=step)
 
-    def _batch(self) -> np.ndarray:
-        return minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
+    def _pick_batch(self) -> np.ndarray:
+        return draw_minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
 
-    def _activations(self) -> list[np.ndarray]:
+    def _compute_activations(self) -> list[np.ndarray]:
         """Activations of the next minibatch, with its labels if they may leave the device."""
-        batch = self._batch()
+        batch = self._pick_batch()
         activations = self._half.forward((self._images[batch],))
         return [*activations, *(() if self._job.labels_stay else (self._labels[batch],))]
 
@@ -139,13 +139,13 @@ class SplitServer:
         self._clients: dict[str, _ServedClient] = {}
         network = make_job_network(prepare.job)
         split_model(network, prepare.job.cut)  # refuse an invalid cut early
-        self._codec = UpdateCodec(prepare.job, flat.num_elements(network), flat.num_trainable(network), seed=0)
-        self.prepared = Prepared(job=prepare.job.name, num_parameters=flat.num_elements(network))
+        self._codec = UpdateCodec(prepare.job, flat.count_elements(network), flat.count_trainable(network), seed=0)
+        self.prepared = Prepared(job=prepare.job.name, num_parameters=flat.count_elements(network))
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         if task.client not in self._clients:
-            self._clients[task.client] = _ServedClient(self._job, _path(self._folder, task.client), self._codec)
+            self._clients[task.client] = _ServedClient(self._job, _locate_half(self._folder, task.client), self._codec)
         done = self._clients[task.client].answer(task)
         self._after_step(task.round, f"{task.segment} -> {done.answer}")
         return done
@@ -166,20 +166,20 @@ class _ServedClient:
         tensors = tuple(unpack(task.payload).tensors)
         match task.segment:
             case "weights":
-                self._start = _only(tensors)
+                self._start = _get_only_tensor(tensors)
                 flat.from_vector(self._network, self._start)
                 self._half.begin(task.round, flat.to_vector(self._back))
-                return answer_to(task, "part", pack_weights([flat.to_vector(self._front)]))
+                return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
-                return answer_to(task, "logits", pack_weights(self._half.forward(tensors)))
+                return make_answer(task, "logits", pack_weights(self._half.forward(tensors)))
             case "activations":
-                labels = _labels(tensors)
-                loss, gradients = loss_and_gradient(self._half.forward(tensors[:-1]), labels)
-                return answer_to(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
+                labels = _get_labels(tensors)
+                loss, gradients = compute_loss_and_gradient(self._half.forward(tensors[:-1]), labels)
+                return make_answer(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
             case "logit_gradients":
-                return answer_to(task, "gradients", pack_weights(self._half.backward(tensors)))
+                return make_answer(task, "gradients", pack_weights(self._half.backward(tensors)))
             case "part":
-                return self._update(task, _only(tensors))
+                return self._update(task, _get_only_tensor(tensors))
             case _:
                 raise InvalidInput(f"a split server cannot process {task.segment!r}")
 
@@ -189,22 +189,22 @@ class _ServedClient:
         update = flat.to_vector(self._network) - self._start
         written = self._codec.write(update, None, number=task.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
-        return msgspec.structs.replace(answer_to(task, "update", written.payload), parameters=written.parameters)
+        return msgspec.structs.replace(make_answer(task, "update", written.payload), parameters=written.parameters)
 
 
-def _path(folder: Path | None, client: str) -> Path | None:
+def _locate_half(folder: Path | None, client: str) -> Path | None:
     if folder is None:
         return None
     return folder / f"{quote(client, safe='')}.half.safetensors"
 
 
-def _only(tensors: Tensors) -> np.ndarray:
+def _get_only_tensor(tensors: Tensors) -> np.ndarray:
     if len(tensors) != 1:
         raise InvalidTensor(f"expected the weights as one tensor, got {len(tensors)}")
     return tensors[0]
 
 
-def _labels(tensors: Tensors) -> np.ndarray:
+def _get_labels(tensors: Tensors) -> np.ndarray:
     if len(tensors) < 2 or tensors[-1].ndim != 1:
         raise InvalidTensor(f"expected activations and labels [N], got {[each.shape for each in tensors]}")
     return tensors[-1]

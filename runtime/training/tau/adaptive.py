@@ -68,7 +68,7 @@ def combine_estimates(estimates: Sequence[ClientEstimate], global_gradients: Seq
     )
 
 
-def gap(surface: LossSurface, learning_rate: float, num_steps: int) -> float:
+def compute_gap(surface: LossSurface, learning_rate: float, num_steps: int) -> float:
     """Compute h(t) >= 0, the gap to centralised training after t local steps; inf on overflow. Source: Wang et al., Theorem 1."""
     try:
         growth = math.expm1(num_steps * math.log1p(learning_rate * surface.smoothness))
@@ -77,8 +77,8 @@ def gap(surface: LossSurface, learning_rate: float, num_steps: int) -> float:
     return max(0.0, surface.divergence / surface.smoothness * growth - learning_rate * surface.divergence * num_steps)
 
 
-def objective(surface: LossSurface, *, learning_rate: float, phi: float, total_steps: float, num_steps: int) -> float:
+def compute_objective(surface: LossSurface, *, learning_rate: float, phi: float, total_steps: float, num_steps: int) -> float:
     """G(t), the bound on the loss after `total_steps` local steps with an aggregation every t. Source: Wang et al., from Theorem 2."""
-    loss_gap = surface.lipschitz * gap(surface, learning_rate, num_steps)
+    loss_gap = surface.lipschitz * compute_gap(surface, learning_rate, num_steps)
     root = math.sqrt(1.0 + 4.0 * total_steps**2 * phi * learning_rate * loss_gap / num_steps)
     return (1.0 + root) / (2.0 * learning_rate * phi * total_steps) + loss_gap

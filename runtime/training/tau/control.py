@@ -6,7 +6,7 @@ import math
 
 import msgspec
 
-from drlctl.runtime.training.tau.adaptive import MIN_SMOOTHNESS, LossSurface, objective
+from drlctl.runtime.training.tau.adaptive import MIN_SMOOTHNESS, LossSurface, compute_objective
 from drlctl.runtime.training.tau.sketch import SKETCH_SIZE
 
 MORE_GRADIENTS = 1
@@ -38,7 +38,7 @@ class RoundReport(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"costs of a round must be finite and >= 0, got {costs}")
 
 
-def round_report(tau: int, compute_s: float, other_s: float, surface: LossSurface | None) -> RoundReport:
+def make_round_report(tau: int, compute_s: float, other_s: float, surface: LossSurface | None) -> RoundReport:
     """The report of a round of `tau` steps, with `compute_s` at clients and `other_s` elsewhere. Extra gradients count as overhead."""
     step_s = compute_s / (tau + (MORE_GRADIENTS if surface is not None else 0))
     total_s = compute_s + other_s
@@ -60,7 +60,7 @@ class TauState(msgspec.Struct, frozen=True, kw_only=True):
     """The budget does not allow another round."""
 
 
-def affordable_steps(remaining: float, step_cost: float, aggregation_cost: float) -> int | None:
+def count_affordable_steps(remaining: float, step_cost: float, aggregation_cost: float) -> int | None:
     """Count the local steps that the `remaining` budget allows after paying for one aggregation.
 
     The result is negative if the budget does not cover the aggregation, and None if there is no limit.
@@ -75,7 +75,7 @@ def affordable_steps(remaining: float, step_cost: float, aggregation_cost: float
 def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, tau: int) -> TauState:
     """Subtract the round's cost, and reduce the next tau to the remaining budget, or finish."""
     spent = state.spent + report.spent
-    steps = affordable_steps(budget - spent - reserve, report.step_cost, report.aggregation_cost)
+    steps = count_affordable_steps(budget - spent - reserve, report.step_cost, report.aggregation_cost)
     finished = steps is not None and steps < 1
     next_tau = tau if steps is None or finished else min(tau, steps)
     return msgspec.structs.replace(state, tau=next_tau, spent=spent, finished=finished)
@@ -126,21 +126,21 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
         surface = state.surface
         if report.surface is not None:
             surface = msgspec.structs.replace(report.surface, smoothness=max(report.surface.smoothness, MIN_SMOOTHNESS))
-        tau = state.tau if surface is None else self.best_tau(surface, report, state.tau)
+        tau = state.tau if surface is None else self.find_best_tau(surface, report, state.tau)
         return _spend(msgspec.structs.replace(state, surface=surface, discard=False), report, self.budget, reserve, tau)
 
-    def best_tau(self, surface: LossSurface, report: RoundReport, previous: int) -> int:
+    def find_best_tau(self, surface: LossSurface, report: RoundReport, previous: int) -> int:
         """argmin of G(t) over 1 .. min(SEARCH_FACTOR previous, max_tau); the smallest in case of a tie."""
         reserve = report.step_cost + report.aggregation_cost
         usable = self.budget - reserve
         if usable <= 0.0 or reserve == 0.0:
             return 1
 
-        def bound(num_steps: int) -> float:
+        def compute_bound(num_steps: int) -> float:
             total = usable * num_steps / (report.step_cost * num_steps + report.aggregation_cost)
-            return objective(surface, learning_rate=self.learning_rate, phi=self.phi, total_steps=total, num_steps=num_steps)
+            return compute_objective(surface, learning_rate=self.learning_rate, phi=self.phi, total_steps=total, num_steps=num_steps)
 
-        return min(range(1, min(SEARCH_FACTOR * previous, self.max_tau) + 1), key=bound)
+        return min(range(1, min(SEARCH_FACTOR * previous, self.max_tau) + 1), key=compute_bound)
 
 
 TauController = FixedTau | AdaptiveTau

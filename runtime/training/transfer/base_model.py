@@ -16,11 +16,11 @@ class BaseModel(NamedTuple):
     digest: str
 
     @classmethod
-    def of(cls, vector: np.ndarray) -> BaseModel:
+    def from_vector(cls, vector: np.ndarray) -> BaseModel:
         """Wrap the vector together with its digest."""
-        return cls(vector, digest_of(vector))
+        return cls(vector, hash_vector(vector))
 
 
-def digest_of(vector: np.ndarray) -> str:
+def hash_vector(vector: np.ndarray) -> str:
     """SHA-256 of the values, in hexadecimal."""
     return hashlib.sha256(np.ascontiguousarray(vector).data).hexdigest()

@@ -11,15 +11,15 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.network import device_of, evaluation_batches
+from drlctl.runtime.training.common.network import get_device, slice_evaluation_batches
 
 
-def separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
+def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
     """Return the head if the job trains nothing else and the head's output is the network's output; otherwise None."""
     if not job.head_only or len(job.model_facts.heads) != 1:
         return None
     head = network.get_submodule(job.model_facts.heads[0])
-    if not isinstance(head, nn.Linear) or flat.num_elements(head) != flat.num_elements(network):
+    if not isinstance(head, nn.Linear) or flat.count_elements(head) != flat.count_elements(network):
         return None
     answer, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
@@ -44,7 +44,7 @@ class Features:
         if digest != self._digest:
             self._digest = digest
             self._num_done = 0
-        for rows in evaluation_batches(self._source):
+        for rows in slice_evaluation_batches(self._source):
             if rows.stop > self._num_done:
                 _, (inputs,) = _run(self._network, self._head, self._source.array[rows, 0])
                 self.examples.array[rows, 0] = inputs.cpu().numpy()
@@ -56,4 +56,4 @@ def _run(network: nn.Module, head: nn.Module, batch: np.ndarray) -> tuple[list[t
     """The logits of each exit, and the input of each call of the head."""
     inputs: list[torch.Tensor] = []
     with head.register_forward_pre_hook(lambda _, given: inputs.append(given[0])), torch.no_grad():
-        return network.eval()(torch.tensor(batch, device=device_of(network))), inputs
+        return network.eval()(torch.tensor(batch, device=get_device(network))), inputs

@@ -12,7 +12,7 @@ from drlctl.runtime.errors import InvalidCheckpoint, InvalidTensor
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import read_array
-from drlctl.runtime.training.transfer.base_model import digest_of
+from drlctl.runtime.training.transfer.base_model import hash_vector
 
 BASE_NAME = "base.safetensors"
 
@@ -33,11 +33,11 @@ class ReceivedBase:
     def take_over(self, vector: np.ndarray) -> None:
         """Use the received base, float32 [F]. Raises InvalidTensor for another network's."""
         flat.fill(self._tensors, vector)
-        self.digest = digest_of(vector)
+        self.digest = hash_vector(vector)
 
     def save(self, folder: Path) -> None:
         """Save the base, so that a restarted node need not receive it again. Raises OSError."""
-        write_atomically(folder / BASE_NAME, save({"base": flat.joined(self._tensors).astype(np.float32, copy=False)}))
+        write_atomically(folder / BASE_NAME, save({"base": flat.join_tensors(self._tensors).astype(np.float32, copy=False)}))
 
     def restore(self, folder: Path) -> None:
         """Load a saved base, if there is one. Raises InvalidCheckpoint."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.errors import InvalidDecision, unknown_name
+from drlctl.runtime.errors import InvalidDecision, describe_unknown_name
 from drlctl.runtime.transport.codecs.fp16 import Half
 from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.int8 import AffineInt8
@@ -50,6 +50,6 @@ def find_codec(name: str) -> Codec:
     """Return the codec with this name. Raises InvalidDecision for an unknown name."""
     codec = CODECS.get(name) or find_picture_codec(name)
     if codec is None:
-        known = unknown_name("codec", name, CODECS)
+        known = describe_unknown_name("codec", name, CODECS)
         raise InvalidDecision(f"{known}; pictures also have avif, jpeg and webp with a quality of 1 to 100, such as webp30 or jpeg75/2")
     return codec

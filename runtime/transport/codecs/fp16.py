@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, num_elements, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, count_elements, count_raw_bytes, read_raw
 
 HALF_MAX = 65504.0
 """Largest finite half-precision number. Source: IEEE 754-2008, binary16."""
@@ -26,7 +26,7 @@ class Half:
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Widen to float32."""
-        parameters_of(header, AsIs)
+        get_parameters(header, AsIs)
         if spec.dtype != "float32":
             return read_raw(frame, spec)
         return read_raw(frame, TensorSpec(shape=spec.shape, dtype="float16")).astype(np.float32)
@@ -34,8 +34,8 @@ class Half:
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """The exact size of the encoded frame."""
         if spec.dtype == "float32":
-            return 2 * num_elements(spec)
-        return raw_bytes(spec)
+            return 2 * count_elements(spec)
+        return count_raw_bytes(spec)
 
 
 def to_half(tensor: np.ndarray) -> np.ndarray:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, count_raw_bytes, read_raw
 
 
 class IdentityCodec:
@@ -18,9 +18,9 @@ class IdentityCodec:
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """A read-only view of the frame."""
-        parameters_of(header, AsIs)
+        get_parameters(header, AsIs)
         return read_raw(frame, spec)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """The exact size of the encoded frame."""
-        return raw_bytes(spec)
+        return count_raw_bytes(spec)

@@ -8,7 +8,7 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import (
     LEVELS,
     LOSSY_DTYPES,
@@ -16,9 +16,9 @@ from drlctl.runtime.transport.codecs.raw import (
     AsIs,
     Frame,
     TensorHeader,
-    dtype_of,
-    num_elements,
-    raw_bytes,
+    count_elements,
+    count_raw_bytes,
+    get_dtype,
     read_raw,
 )
 
@@ -45,19 +45,19 @@ class AffineInt8:
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """The value in the middle of each level, in the spec's dtype."""
-        dtype = dtype_of(spec)
+        dtype = get_dtype(spec)
         if dtype not in LOSSY_DTYPES:
-            parameters_of(header, AsIs)
+            get_parameters(header, AsIs)
             return read_raw(frame, spec)
-        parameters = parameters_of(header, Affine)
-        levels = read_raw(frame, TensorSpec(shape=(num_elements(spec),), dtype="uint8"))
+        parameters = get_parameters(header, Affine)
+        levels = read_raw(frame, TensorSpec(shape=(count_elements(spec),), dtype="uint8"))
         return from_levels(levels, parameters, dtype).reshape(spec.shape)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """The exact size of the encoded frame."""
-        if dtype_of(spec) in LOSSY_DTYPES:
-            return num_elements(spec)
-        return raw_bytes(spec)
+        if get_dtype(spec) in LOSSY_DTYPES:
+            return count_elements(spec)
+        return count_raw_bytes(spec)
 
 
 def fit(flat: np.ndarray) -> Affine:

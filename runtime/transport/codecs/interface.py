@@ -50,7 +50,7 @@ def encode_as_is(tensor: np.ndarray) -> EncodedTensor:
     return EncodedTensor(header=AS_IS, frame=write_raw(np.asarray(tensor, order="C")))
 
 
-def parameters_of(header: TensorHeader, kind: type[_P]) -> _P:
+def get_parameters(header: TensorHeader, kind: type[_P]) -> _P:
     """The parameters of an uncompressed frame. Raises MalformedMessage if they are those of another codec."""
     if not isinstance(header.parameters, kind) or header.compressed:
         raise MalformedMessage(f"expected an uncompressed frame with {kind.__name__} parameters, got {header}")

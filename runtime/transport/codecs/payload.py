@@ -14,7 +14,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, read_raw, spec_of, write_raw
+from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, make_tensor_spec, read_raw, write_raw
 
 IDENTITY = "identity"
 MAX_TENSOR_BYTES = 64 * 1024 * 1024
@@ -62,7 +62,7 @@ def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:
     """
     started_s = time.perf_counter()
     check_fits(tensors)
-    specs = tuple(spec_of(tensor) for tensor in tensors)
+    specs = tuple(make_tensor_spec(tensor) for tensor in tensors)
     if codec == IDENTITY:
         frames = tuple(write_raw(np.asarray(tensor, order="C")) for tensor in tensors)
         return Payload(specs=specs, frames=frames, encode_s=time.perf_counter() - started_s)

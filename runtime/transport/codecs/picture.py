@@ -14,8 +14,8 @@ from PIL import Image
 from drlctl.runtime.errors import InvalidPicture, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture, is_picture
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, count_raw_bytes, read_raw
 from drlctl.runtime.transport.codecs.raw import Frame as Content
 
 FORMATS: dict[str, dict[str, Any]] = {"avif": {"max_threads": 1, "speed": 9}, "jpeg": {}, "webp": {"method": 2}}
@@ -51,9 +51,9 @@ class PictureCodec:
     def decode(self, header: TensorHeader, frame: Content, spec: TensorSpec) -> np.ndarray:
         """The picture, enlarged to the size in `spec` if it was sent smaller."""
         if isinstance(header.parameters, AsIs):
-            parameters_of(header, AsIs)
+            get_parameters(header, AsIs)
             return read_raw(frame, spec)
-        parameters_of(header, Encoded)
+        get_parameters(header, Encoded)
         if not is_picture(spec.shape, spec.dtype):
             raise MalformedMessage(f"expected the specification of a picture, got {spec.dtype}{list(spec.shape)}")
         _, channels, height, width = spec.shape
@@ -65,7 +65,7 @@ class PictureCodec:
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """A typical size for pictures, because they differ; exact for other tensors."""
         if not is_picture(spec.shape, spec.dtype):
-            return raw_bytes(spec)
+            return count_raw_bytes(spec)
         return math.prod(spec.shape[2:]) // self._shrink**2 // PIXELS_PER_BYTE
 
 

@@ -19,7 +19,7 @@ LOSSY_DTYPES = frozenset({np.dtype(np.float32), np.dtype(np.float16)})
 """Lossy codecs leave tensors of other types unchanged."""
 
 
-def spec_of(tensor: np.ndarray) -> TensorSpec:
+def make_tensor_spec(tensor: np.ndarray) -> TensorSpec:
     """Shape and dtype of an array. Raises InvalidTensor for an unsupported dtype."""
     name = _DTYPE_NAMES.get(tensor.dtype)
     if name is None:
@@ -27,17 +27,17 @@ def spec_of(tensor: np.ndarray) -> TensorSpec:
     return TensorSpec(shape=tensor.shape, dtype=name)
 
 
-def dtype_of(spec: TensorSpec) -> np.dtype[Any]:
+def get_dtype(spec: TensorSpec) -> np.dtype[Any]:
     """The numpy dtype of a specification."""
     return _DTYPES[spec.dtype]
 
 
-def num_elements(spec: TensorSpec) -> int:
+def count_elements(spec: TensorSpec) -> int:
     """Number of elements; 1 for a scalar."""
     return math.prod(spec.shape)
 
 
-def raw_bytes(spec: TensorSpec) -> int:
+def count_raw_bytes(spec: TensorSpec) -> int:
     """Size of the tensor in memory."""
     return math.prod(spec.shape) * _DTYPES[spec.dtype].itemsize
 

@@ -22,7 +22,7 @@ from drlctl.runtime.transport.codecs.raw import Frame
 
 def bound_bytes(num_kept: int, num_elements: int) -> int:
     """Upper bound of the size of a code, at most that of a bitmap. It increases with `num_kept`."""
-    return (_bound_bits(num_kept, num_elements, _low_bits(num_kept, num_elements)) + 7) // 8
+    return (_bound_bits(num_kept, num_elements, _choose_low_bits(num_kept, num_elements)) + 7) // 8
 
 
 def write_mask(mask: np.ndarray) -> bytes:
@@ -30,7 +30,7 @@ def write_mask(mask: np.ndarray) -> bytes:
     indices = np.flatnonzero(mask)
     if not indices.size:
         return b""
-    width = _low_bits(indices.size, mask.size)
+    width = _choose_low_bits(indices.size, mask.size)
     gaps = np.diff(indices, prepend=-1) - 1
     ends = indices.size * width + np.cumsum((gaps >> width) + 1) - 1
     bits = np.zeros(int(ends[-1]) + 1, dtype=np.uint8)
@@ -45,7 +45,7 @@ def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
     """Decode to bool [num_elements] with exactly `num_kept` true elements, num_kept <= num_elements. Raises MalformedMessage."""
     if len(code) > bound_bytes(num_kept, num_elements):
         raise MalformedMessage(f"{len(code)} bytes are too many for {num_kept} of {num_elements} indices")
-    width = _low_bits(num_kept, num_elements)
+    width = _choose_low_bits(num_kept, num_elements)
     bits = np.unpackbits(np.frombuffer(code, dtype=np.uint8), bitorder="little")
     low_parts = bits[: num_kept * width]
     upper = bits[num_kept * width :]
@@ -66,7 +66,7 @@ def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
     return mask
 
 
-def _low_bits(num_kept: int, num_elements: int) -> int:
+def _choose_low_bits(num_kept: int, num_elements: int) -> int:
     """w, the number of bits of each gap that are written as they are."""
     return min(range(num_elements.bit_length() + 1), key=lambda width: _bound_bits(num_kept, num_elements, width))
 

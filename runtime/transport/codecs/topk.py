@@ -6,8 +6,18 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, parameters_of
-from drlctl.runtime.transport.codecs.raw import LOSSY_DTYPES, AsIs, Frame, Sparse, TensorHeader, dtype_of, num_elements, raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.raw import (
+    LOSSY_DTYPES,
+    AsIs,
+    Frame,
+    Sparse,
+    TensorHeader,
+    count_elements,
+    count_raw_bytes,
+    get_dtype,
+    read_raw,
+)
 from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_mask
 
 
@@ -29,21 +39,21 @@ class TopKCodec:
         if tensor.dtype not in LOSSY_DTYPES:
             return encode_as_is(tensor)
         flat = tensor.reshape(-1)
-        mask = largest(flat, self._kept(flat.size))
+        mask = select_largest(flat, self._count_kept(flat.size))
         values = flat[mask]
         header = TensorHeader(parameters=Sparse(num_kept=values.size))
         return EncodedTensor(header=header, frame=values.tobytes() + write_mask(mask))
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Put the values at their indices, and zeros elsewhere."""
-        dtype = dtype_of(spec)
+        dtype = get_dtype(spec)
         if dtype not in LOSSY_DTYPES:
-            parameters_of(header, AsIs)
+            get_parameters(header, AsIs)
             return read_raw(frame, spec)
-        size = num_elements(spec)
-        num_kept = parameters_of(header, Sparse).num_kept
-        if num_kept > self._kept(size):
-            raise MalformedMessage(f"topk{self._density_percent} keeps at most {self._kept(size)} of {size} elements, got {num_kept}")
+        size = count_elements(spec)
+        num_kept = get_parameters(header, Sparse).num_kept
+        if num_kept > self._count_kept(size):
+            raise MalformedMessage(f"topk{self._density_percent} keeps at most {self._count_kept(size)} of {size} elements, got {num_kept}")
         end = num_kept * dtype.itemsize
         values = read_raw(frame[:end], TensorSpec(shape=(num_kept,), dtype=spec.dtype))
         dense = np.zeros(size, dtype=dtype)
@@ -52,17 +62,17 @@ class TopKCodec:
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Upper bound, exact for tensors without zeros."""
-        dtype = dtype_of(spec)
-        size = num_elements(spec)
+        dtype = get_dtype(spec)
+        size = count_elements(spec)
         if dtype not in LOSSY_DTYPES:
-            return raw_bytes(spec)
-        return self._kept(size) * dtype.itemsize + bound_bytes(self._kept(size), size)
+            return count_raw_bytes(spec)
+        return self._count_kept(size) * dtype.itemsize + bound_bytes(self._count_kept(size), size)
 
-    def _kept(self, size: int) -> int:
+    def _count_kept(self, size: int) -> int:
         return -(-size * self._density_percent // 100)
 
 
-def largest(flat: np.ndarray, k: int) -> np.ndarray:
+def select_largest(flat: np.ndarray, k: int) -> np.ndarray:
     """bool [n]: the k elements with the largest magnitude, without zeros. Of equal elements the first are selected.
 
     Raises InvalidTensor if an element is not finite.

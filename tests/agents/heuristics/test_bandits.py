@@ -22,7 +22,7 @@ def test_the_estimate_is_ridge_regression() -> None:
         estimate.add(x, value)
     gram = xs.T @ xs + 2 * np.eye(3)
     np.testing.assert_allclose(estimate.mean(xs), xs @ np.linalg.solve(gram, xs.T @ values))
-    np.testing.assert_allclose(estimate.uncertainty(xs), np.sqrt(np.diag(xs @ np.linalg.solve(gram, xs.T))))
+    np.testing.assert_allclose(estimate.compute_uncertainty(xs), np.sqrt(np.diag(xs @ np.linalg.solve(gram, xs.T))))
 
 
 def test_mu_linucb_leaves_a_slow_edge() -> None:

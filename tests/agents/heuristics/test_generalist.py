@@ -18,14 +18,14 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.catalogue import MAX_DECISIONS, build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import STATE_FIELDS
-from drlctl.envs.make import resolve, shipped_profile
+from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.vector_env import OffloadVectorEnv
 
 pytestmark = pytest.mark.slow
 
 
 def first_worlds() -> list[World]:
-    return [each.world for each in itertools.islice(draw_worlds([shipped_profile("digits-cnn")], first_seed=0), 3)]
+    return [each.world for each in itertools.islice(draw_worlds([load_shipped_profile("digits-cnn")], first_seed=0), 3)]
 
 
 WORLDS = first_worlds()
@@ -63,7 +63,7 @@ def test_a_mixed_environment_joins_its_parts() -> None:
 
 def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
     """Both have the same shapes, and give no weight to the ignored features, one of which tells the value network about the world."""
-    train_generalist([shipped_profile("digits-cnn")], num_steps=2000, num_worlds=2, num_judged=1, seed=0, path=tmp_path / "weights")
+    train_generalist([load_shipped_profile("digits-cnn")], num_steps=2000, num_worlds=2, num_judged=1, seed=0, path=tmp_path / "weights")
     trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
     assert {name: array.shape for name, array in trained.items()} == {name: array.shape for name, array in installed.items()}
     for arrays in (trained, installed):
@@ -85,5 +85,5 @@ def test_it_is_about_as_good_as_the_rule_anywhere(name: str) -> None:
     """Where it was never trained, it costs at most 2 % more than the queue price with its usual factors."""
     scenario, profile = resolve(name, None)
     held_out = HeldOut(scenario, profile, None, 48)
-    rule, learned = (held_out.costs_of(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_generalist))
+    rule, learned = (held_out.evaluate_policy(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_generalist))
     assert learned < 1.02 * rule

@@ -130,12 +130,12 @@ def test_other_features_are_refused() -> None:
 
 
 def test_differences_to_the_training_scenario_are_listed() -> None:
-    """`other_origin` lists another scenario name and each changed weight of the objective."""
+    """`compare_origin` lists another scenario name and each changed weight of the objective."""
     every, _ = cost_models()
     bundle = make_bundle()
-    assert bundle.other_origin("congested", every) == []
+    assert bundle.compare_origin("congested", every) == []
     dearer = msgspec.structs.replace(every, objective=msgspec.structs.replace(every.objective, latency_per_s=8.0))
-    assert bundle.other_origin("calm", dearer) == [
+    assert bundle.compare_origin("calm", dearer) == [
         "the bundle was trained for scenario 'congested', here it is 'calm'",
         "the bundle was trained for objective.latency_per_s = 4, here it is 8",
     ]

@@ -9,7 +9,7 @@ from stable_baselines3.common.base_class import BaseAlgorithm
 
 from drlctl.agents.training.algorithms import make_dqn, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
-from drlctl.agents.training.train import scaled
+from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from tests.agents import shared_queue
 from tests.agents.shared_queue import BACKLOGS, GAMMA, PRIOR_INDEX, SharedQueue, best_policy, costs, mean_cost
@@ -27,7 +27,7 @@ def _ppo(seed: int) -> BaseAlgorithm:
 
 def _dqn(seed: int) -> BaseAlgorithm:
     config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000)
-    return make_dqn(scaled(SharedQueue(64), config.reward_scale), config, PRIOR_INDEX, seed)
+    return make_dqn(scale_rewards(SharedQueue(64), config.reward_scale), config, PRIOR_INDEX, seed)
 
 
 @pytest.fixture(autouse=True)

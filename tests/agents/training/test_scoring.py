@@ -12,7 +12,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 
 from drlctl.agents.learned.network import MASKED_LOGIT
-from drlctl.agents.training.algorithms import ExploringDQN, make_dqn, make_ppo, scorer_of
+from drlctl.agents.training.algorithms import ExploringDQN, get_scorer, make_dqn, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.offload import FeatureDict
@@ -56,8 +56,8 @@ def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> Non
     loaded = type(agent).load(tmp_path / "agent.zip", device="cpu")
     features = shared_queue.features(BACKLOGS)
     np.testing.assert_array_equal(agent.predict(features, deterministic=True)[0], loaded.predict(features, deterministic=True)[0])
-    for name, array in scorer_of(agent).arrays().items():
-        np.testing.assert_array_equal(array, scorer_of(loaded).arrays()[name])
+    for name, array in get_scorer(agent).arrays().items():
+        np.testing.assert_array_equal(array, get_scorer(loaded).arrays()[name])
 
 
 def test_masked_candidates_are_never_taken(make: MakeAgent) -> None:

@@ -19,11 +19,11 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.network import ScoringNetwork, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
-from drlctl.agents.training.eval_callback import network_chooser
+from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME, CurvePoint
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
-from drlctl.envs.cost.catalogue import decisions_digest
+from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.messages import Decision
 from tests.agents.bundles import cost_models, make_bundle, record_observations
@@ -71,7 +71,7 @@ def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
     assert bundle.manifest == run.result.bundle.manifest
     assert bundle.manifest.algorithm == run.algo
     assert bundle.manifest.provenance.timesteps == 512
-    assert bundle.manifest.catalogue_digest == decisions_digest(cost_models()[1].decisions)
+    assert bundle.manifest.catalogue_digest == hash_decisions(cost_models()[1].decisions)
     policy = BundlePolicy(bundle)
     decided: set[Decision] = {policy.decide(observation) for observation in record_observations(50)}
     assert decided <= set(cost_models()[1].decisions)
@@ -97,7 +97,7 @@ def test_training_starts_as_the_generalist(run: Run) -> None:
     held_out = _held_out()
     manifest = run.result.bundle.manifest
     generalist = BundlePolicy(build_generalist(manifest.cost_model, manifest.provenance))
-    assert run.result.curve[0].learned_cost == pytest.approx(held_out.costs_of(generalist).mean())
+    assert run.result.curve[0].learned_cost == pytest.approx(held_out.evaluate_policy(generalist).mean())
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 
@@ -111,7 +111,7 @@ def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkC
 
 def _poor_weights(**sizes: int) -> Weights:
     shape, rng = msgspec.structs.replace(make_bundle().manifest.network, hidden_size=5, **sizes), np.random.default_rng(0)
-    arrays = {name: rng.normal(size=size).astype(np.float32) for name, size in shape.tensor_shapes().items()}
+    arrays = {name: rng.normal(size=size).astype(np.float32) for name, size in shape.list_tensor_shapes().items()}
     return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
 
 
@@ -121,10 +121,10 @@ def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
     """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
     start, held_out = _poor_weights(), _held_out()
     first = _train(tmp_path, algo, timesteps=128, start=start).curve[0]
-    assert first.rule_cost < first.learned_cost == pytest.approx(held_out.costs(network_chooser(ScoringNetwork(*start))).mean())
+    assert first.rule_cost < first.learned_cost == pytest.approx(held_out.costs(make_network_chooser(ScoringNetwork(*start))).mean())
     bundle = load_bundle(tmp_path / BUNDLE_NAME)
     assert bundle.is_rule
-    np.testing.assert_allclose(held_out.costs_of(BundlePolicy(bundle)), held_out.costs_of(QueuePrice(held_out.cost_model)))
+    np.testing.assert_allclose(held_out.evaluate_policy(BundlePolicy(bundle)), held_out.evaluate_policy(QueuePrice(held_out.cost_model)))
 
 
 @pytest.mark.slow
@@ -160,9 +160,13 @@ def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.Monke
     costs = HeldOut.costs
 
     def scripted(held_out: HeldOut, choose: Chooser | None) -> np.ndarray:
-        return costs(held_out, choose) if choose else held_out.costs_of(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
+        return (
+            costs(held_out, choose)
+            if choose
+            else held_out.evaluate_policy(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
+        )
 
-    monkeypatch.setattr("drlctl.agents.training.eval_callback.network_chooser", lambda *_: None)
+    monkeypatch.setattr("drlctl.agents.training.eval_callback.make_network_chooser", lambda *_: None)
     monkeypatch.setattr(HeldOut, "costs", scripted)
     result = _train(tmp_path, num_evaluations=4)
     assert [point.is_best for point in result.curve] == [False, True, True, False, False]

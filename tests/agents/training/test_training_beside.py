@@ -16,7 +16,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.algorithms import make_ppo
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
-from drlctl.agents.training.tau_ppo import TauPPO, group_advantages, last_of_rounds
+from drlctl.agents.training.tau_ppo import TauPPO, compute_group_advantages, find_last_of_rounds
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -136,7 +136,7 @@ def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     """With DQN for requests, the bundle also has a tau network, which PPO trains."""
     bundle = run(tmp_path, "dqn", timesteps=256).bundle
     assert bundle.manifest.algorithm == "dqn"
-    assert bundle.tau_network() is not None
+    assert bundle.build_tau_network() is not None
 
 
 @pytest.mark.slow
@@ -152,7 +152,7 @@ def test_the_first_update_imitates_the_rule() -> None:
     pairs = []
     for _ in range(inner.sim.num_requests):
         actions, _ = agent.predict(features, deterministic=True)
-        pairs.append(np.array([np.array(env.taus)[actions], env.advised_taus()])[:, env.job_row("tau_due") > 0])
+        pairs.append(np.array([np.array(env.taus)[actions], env.advise_taus()])[:, env.get_job_row("tau_due") > 0])
         features = env.step(actions)[0]
     chosen, advised = np.hstack(pairs)
     assert 0.2 < np.mean(advised == 1) < 0.8
@@ -165,14 +165,14 @@ def test_advantages_are_relative_to_the_group() -> None:
     requests[0, :4] = 2.0
     requests[1] = -50.0
     job[8:12] = 200.0
-    advantages = group_advantages(requests, job)
+    advantages = compute_group_advantages(requests, job)
     better_half = [1.0] * 4 + [-1.0] * 4
     np.testing.assert_allclose(advantages, [better_half * 2, [0.0] * 8 + better_half], atol=1e-5)
 
 
 def test_only_the_last_tau_of_a_round_is_a_sample() -> None:
     """Earlier ones have no effect."""
-    assert sorted(last_of_rounds(np.array([0, 1, 0, 1, 0]), np.array([0, 0, 0, 1, 1])).tolist()) == [1, 2, 3, 4]
+    assert sorted(find_last_of_rounds(np.array([0, 1, 0, 1, 0]), np.array([0, 0, 0, 1, 1])).tolist()) == [1, 2, 3, 4]
 
 
 def test_a_bundle_that_takes_a_network_for_tau_scores_requests_as_before(folder: Path, tmp_path: Path) -> None:
@@ -183,6 +183,6 @@ def test_a_bundle_that_takes_a_network_for_tau_scores_requests_as_before(folder:
     rng = np.random.default_rng(0)
     state = rng.random(both.manifest.network.state_size, np.float32)
     candidates = rng.random((5, both.manifest.network.candidate_size), np.float32)
-    before = plain.network().logits(state[: plain.manifest.network.state_size], candidates, np.ones(5, bool))
-    np.testing.assert_allclose(both.network().logits(state, candidates, np.ones(5, bool)), before, atol=1e-5)
+    before = plain.build_network().compute_logits(state[: plain.manifest.network.state_size], candidates, np.ones(5, bool))
+    np.testing.assert_allclose(both.build_network().compute_logits(state, candidates, np.ones(5, bool)), before, atol=1e-5)
     np.testing.assert_array_equal(both.arrays["tau_state_weight"], source.arrays["tau_state_weight"])

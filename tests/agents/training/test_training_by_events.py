@@ -10,7 +10,7 @@ import pytest
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.training.folder import BUNDLE_NAME
 from drlctl.agents.training.train import train
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.inference.batching import BatchingConfig
 from tests.agents.bundles import cost_models
 from tests.agents.scenarios import short_scenario
@@ -24,7 +24,7 @@ def test_ppo_trains_with_batching(tmp_path: Path) -> None:
     scenario = short_scenario(20)
     edge = msgspec.structs.replace(scenario.topology.edge, batching=BatchingConfig(max_batch=4, fixed_fraction=0.5))
     batching = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
-    assert event_driven_features(batching)
+    assert list_event_driven_features(batching)
     result = train(
         batching,
         make_profile(scenario),

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.tuning.clairvoyant import clairvoyant_actions
+from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.rules import best_fixed, fixed_costs
+from drlctl.agents.tuning.rules import find_best_fixed, simulate_fixed_costs
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
@@ -29,30 +29,30 @@ def test_a_single_request_gets_its_best_decision() -> None:
     scenario, profile = _short(1)
     few = build_catalogue_costs(scenario, profile).decisions[::3]
     held_out = HeldOut(scenario, profile, few, 6)
-    actions = clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few)
+    actions = find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few)
     bound = held_out.costs(lambda _: actions[:, 0])
-    np.testing.assert_allclose(bound, fixed_costs(held_out).min(axis=0))
+    np.testing.assert_allclose(bound, simulate_fixed_costs(held_out).min(axis=0))
 
 
 def test_the_bound_is_below_the_rule_that_it_improves() -> None:
     """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
     scenario, profile = _short(60)
     held_out = HeldOut(scenario, profile, None, 6)
-    actions = iter(clairvoyant_actions(scenario, profile, range(900_000, 900_006), num_later=10).T)
+    actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), num_later=10).T)
     bound = held_out.costs(lambda _: next(actions))
-    assert bound.mean() < 0.95 * held_out.costs_of(QueuePrice(held_out.cost_model)).mean()
+    assert bound.mean() < 0.95 * held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean()
 
 
 def test_the_best_fixed_decision_is_chosen_on_other_episodes() -> None:
     """The decision is among the better half on unseen episodes, and never better than the best in hindsight."""
     scenario, profile = _short(40)
     held_out = HeldOut(scenario, profile, build_catalogue_costs(scenario, profile).decisions[::4], 16)
-    costs, chosen = fixed_costs(held_out).mean(axis=1), best_fixed(scenario, profile, held_out.cost_model)
-    assert costs.min() <= held_out.costs_of(chosen).mean() <= np.median(costs)
+    costs, chosen = simulate_fixed_costs(held_out).mean(axis=1), find_best_fixed(scenario, profile, held_out.cost_model)
+    assert costs.min() <= held_out.evaluate_policy(chosen).mean() <= np.median(costs)
 
 
 def test_the_bound_needs_the_compiled_simulator() -> None:
     """A scenario with a training job is refused."""
     _, profile = resolve("congested", None)
     with pytest.raises(InvalidConfig, match="training job"):
-        clairvoyant_actions(load_scenario("rush-hours"), profile, [1])
+        find_clairvoyant_actions(load_scenario("rush-hours"), profile, [1])

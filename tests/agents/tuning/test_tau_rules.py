@@ -12,7 +12,7 @@ from drlctl.agents.tuning import tau_rules
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import FIRST_SEED
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner, coordinate_search
-from drlctl.envs.job_config import fixed_tau
+from drlctl.envs.job_config import make_fixed_tau
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from tests.agents.training.test_training_beside import scenario_and_profile
 
@@ -62,10 +62,10 @@ def test_tuned_rules_are_as_good_as_their_start(monkeypatch: pytest.MonkeyPatch)
     episodes = HeldOut(scenario, profile, None, 4, first_seed=FIRST_SEED)
 
     def cost_of(control: TauControl, *, with_job: bool = True) -> float:
-        return float(episodes.costs_of(QueuePrice(episodes.cost_model), tau=control, with_job=with_job).mean())
+        return float(episodes.evaluate_policy(QueuePrice(episodes.cost_model), tau=control, with_job=with_job).mean())
 
     tuner = TauTuner(scenario, profile)
     tuned = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
-    least = min(cost_of(TauControl(fixed_tau(scenario.fit, tau))) for tau in scenario.job.taus)
+    least = min(cost_of(TauControl(make_fixed_tau(scenario.fit, tau))) for tau in scenario.job.taus)
     assert cost_of(tuned["threshold tau"]) <= cost_of(tuned["best fixed tau"]) == least
     assert all(cost_of(control) < cost_of(control, with_job=False) for control in tuned.values())

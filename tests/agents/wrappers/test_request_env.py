@@ -10,7 +10,7 @@ from gymnasium.vector import VectorEnv
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.selection import Static
-from drlctl.agents.training.train import scaled
+from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import ShapedRewards
@@ -59,7 +59,7 @@ def test_shaping_moves_rewards_but_keeps_their_sum() -> None:
 def test_usual_cost_and_scale_are_a_change_of_units() -> None:
     """Scaled rewards are (usual_cost - cost) * scale for each request."""
     plain, _ = _run_episodes(_env(shaping=False))
-    changed, _ = _run_episodes(scaled(_env(shaping=False), 3.0, 0.7).env)
+    changed, _ = _run_episodes(scale_rewards(_env(shaping=False), 3.0, 0.7).env)
     np.testing.assert_allclose(changed, 3.0 * (plain + 0.7))
 
 
@@ -99,10 +99,10 @@ def test_held_out_costs_are_reproducible() -> None:
     """A policy's held-out costs are reproducible, and greedy costs less than device-only."""
     scenario = short_scenario(NUM_REQUESTS)
     held_out = HeldOut(scenario, make_profile(scenario), _decisions(), num_episodes=6)
-    greedy = held_out.costs_of(Greedy(held_out.cost_model))
+    greedy = held_out.evaluate_policy(Greedy(held_out.cost_model))
     assert greedy.shape == (6,)
-    np.testing.assert_array_equal(greedy, held_out.costs_of(Greedy(held_out.cost_model)))
-    device_only = held_out.costs_of(Static("fixed", held_out.cost_model.decisions[len(_decisions()) - 1]))
+    np.testing.assert_array_equal(greedy, held_out.evaluate_policy(Greedy(held_out.cost_model)))
+    device_only = held_out.evaluate_policy(Static("fixed", held_out.cost_model.decisions[len(_decisions()) - 1]))
     assert greedy.mean() < device_only.mean()
 
 
@@ -113,4 +113,4 @@ def test_held_out_cost_is_the_simulators() -> None:
     sim = VectorSim(scenario, make_profile(scenario), 4, decisions=_decisions(), expected_error=True, pool_size=4)
     sim.reset(np.arange(50, 54))
     total = sum(sim.step(np.ones(4, dtype=np.int64)).reward for _ in range(NUM_REQUESTS))
-    assert held_out.costs_of(Static("fixed", held_out.cost_model.decisions[1])) == pytest.approx(-total / NUM_REQUESTS)
+    assert held_out.evaluate_policy(Static("fixed", held_out.cost_model.decisions[1])) == pytest.approx(-total / NUM_REQUESTS)

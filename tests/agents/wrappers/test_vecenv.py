@@ -127,4 +127,4 @@ def test_plain_ppo_becomes_cheaper_than_greedy() -> None:
     def choose(features: Features) -> np.ndarray:
         return agent.predict(features.as_dict(), deterministic=True)[0]
 
-    assert held_out.costs(choose).mean() < 0.97 * held_out.costs_of(Greedy(held_out.cost_model)).mean()
+    assert held_out.costs(choose).mean() < 0.97 * held_out.evaluate_policy(Greedy(held_out.cost_model)).mean()

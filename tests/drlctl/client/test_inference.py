@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.client.inference import latency_steps, parse_decision, served_model
+from drlctl.client.inference import get_served_model, list_latency_steps, parse_decision
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, UnknownModel
 from drlctl.runtime.messages import Breakdown, Decision, Outcome, StatusReport, Tier
@@ -23,15 +23,15 @@ def report(tier: Tier, *models: str) -> StatusReport:
 
 def test_the_first_model_of_a_device_is_asked() -> None:
     """By default, `infer` uses the device's first model."""
-    assert served_model(report("device", "one", "two"), ADDRESS) == "one"
+    assert get_served_model(report("device", "one", "two"), ADDRESS) == "one"
 
 
 def test_nodes_without_an_answer_are_refused() -> None:
     """A device without models and a node that is no device raise errors that name them."""
     with pytest.raises(UnknownModel, match=f"the device at {ADDRESS} serves no model"):
-        served_model(report("device"), ADDRESS)
+        get_served_model(report("device"), ADDRESS)
     with pytest.raises(InvalidInput, match="is 'edge-1', a node of the edge"):
-        served_model(report("edge", "one"), ADDRESS)
+        get_served_model(report("edge", "one"), ADDRESS)
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ def test_an_unknown_variant_is_named(digits_model: Path) -> None:
 
 
 def test_parts_are_in_the_order_of_the_path() -> None:
-    """The latency_steps of a breakdown are in the order of the request's path, without those that took no time."""
+    """The steps of a breakdown are in the order of the request's path, without those that took no time."""
     breakdown = Breakdown(client_s=0.1, compute_s=(0.2, 0.3, 0.0), transfer_s=(0.4, 0.0), postprocess_s=0.5)
-    named = latency_steps(Outcome(request_id=1, status="ok", breakdown=breakdown))
+    named = list_latency_steps(Outcome(request_id=1, status="ok", breakdown=breakdown))
     assert named == [("client", 0.1), ("device compute", 0.2), ("uplink transfer", 0.4), ("edge compute", 0.3), ("postprocess", 0.5)]
     assert sum(seconds for _, seconds in named) == pytest.approx(breakdown.total_s())

@@ -26,7 +26,7 @@ from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
 from drlctl.runtime.topology import TierConfig, Topology
-from drlctl.site.folder import occupy, site_dir
+from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
 from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401  # `host` is a fixture
 from tests.drlctl.processes import until, use_home
@@ -135,9 +135,9 @@ def test_failures_have_types_and_leave_the_client_usable(device: str) -> None:
 
 
 def stand_for_machine(address: str) -> contextlib.AbstractContextManager[None]:
-    prepare_site(site_dir())
-    prepare_node(site_dir(), "device", "device", NodeOptions(listen=address))
-    return occupy(site_dir() / "node", "it runs already")
+    prepare_site(find_site_dir())
+    prepare_node(find_site_dir(), "device", "device", NodeOptions(listen=address))
+    return occupy(find_site_dir() / "node", "it runs already")
 
 
 def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) -> None:

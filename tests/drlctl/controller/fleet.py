@@ -49,7 +49,7 @@ class Honest:
             has_failed = draw.random() < self.failing[is_tried] or self.outage_s[0] < now_s < self.outage_s[1]
             cost = MISS_COST if has_failed else self.usual_cost * draw.lognormvariate(0.0, self.spread) * (self.factor if is_tried else 1.0)
             trial.add(name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True)
-        self._turn = trial.turn_of(name)
+        self._turn = trial.get_turn(name)
 
 
 Device = Callable[[Trial, str, float, random.Random], None]

@@ -24,7 +24,7 @@ from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.machine import NodeOptions
-from drlctl.site.members import changing_members
+from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
@@ -62,7 +62,7 @@ def test_only_another_bundle_is_another_release(bundle_path: Path, tmp_path: Pat
         prepare_controller(site, bundle_path, "", "", ())
         releases = ReleaseFolder(site)
         assert releases.numbers() == numbers
-        assert releases.read(releases.present()).release.policies["digits-cnn"].digest == digest
+        assert releases.read(releases.find_present()).release.policies["digits-cnn"].digest == digest
 
 
 def test_a_second_controller_changes_nothing(shared: DaemonProcess, bundle_path: Path, run_here: RunHere) -> None:
@@ -99,7 +99,7 @@ def test_another_valid_message_is_refused(shared: DaemonProcess, peer: Asker) ->
 
 def test_a_client_may_ask_only_for_the_status(shared: DaemonProcess, tmp_path: Path) -> None:
     make_keys(tmp_path)
-    with changing_members(shared.site) as members:
+    with edit_members(shared.site) as members:
         members.add("client", Keyring(tmp_path).own.public, "client")
     with asker(shared.address, str(tmp_path)) as client:
         assert isinstance(client.ask(StatusQuery(request_id=1)), ControllerReport)

@@ -51,7 +51,7 @@ def test_a_flood_pushes_out_only_its_own_entries() -> None:
     log = FairLog[int](max_entries=7)
     for number, device in enumerate(["a", "b", "a", *["liar"] * 100, "b"]):
         log.add(device, number)
-    assert log.entries() == [0, 1, 2, 100, 101, 102, 103]
+    assert log.list_entries() == [0, 1, 2, 100, 101, 102, 103]
 
 
 def test_a_key_that_has_had_its_time_waits_for_the_next_period() -> None:

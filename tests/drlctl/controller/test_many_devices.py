@@ -12,20 +12,20 @@ from benchmarks import many_devices
 from drlctl.controller.history import FairLog
 from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.snapshot import SHOWN_DEVICES, snapshot
+from drlctl.controller.page.snapshot import SHOWN_DEVICES, take_snapshot
 from drlctl.controller.roster import Sender
-from drlctl.controller.summary import with_devices
+from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
-from drlctl.operate.status import status_of
+from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, ReleaseView
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.drlctl.world import device_of, released, rule_bundle, supervised
 
 EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
-BUSY = replace(EMPTY, ended=(ended_of(1, Outcome(request_id=1, status="ok")),))
+BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
 OWN = ControllerReport(request_id=1, pid=1, stopping=False)
 
 
@@ -49,11 +49,11 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
         world.run(6)
 
     screen = io.StringIO()
-    print_status(status_of({"controller": with_devices(OWN, supervisor, now_s)}), screen)
+    print_status(build_status({"controller": add_devices(OWN, supervisor, now_s)}), screen)
     assert len(screen.getvalue().splitlines()) < 50
     for text in ("follows 302 devices", "and 27 more of the kind `release`", "slowest sees drift", "14 behind"):
         assert text in " ".join(screen.getvalue().split())
-    page = snapshot(supervisor)
+    page = take_snapshot(supervisor)
     assert (page.num_devices, len(page.devices), page.num_faulty) == (302, SHOWN_DEVICES, 32)
     assert {"d270", "slowest"} <= {device.name for device in page.devices}
 
@@ -66,7 +66,7 @@ def test_a_device_without_room_is_in_the_log_and_the_status(monkeypatch: pytest.
     for at_s in (0.0, 1.0):
         supervisor.tell_problems(at_s)
     assert caplog.text.count("a problem begins") == 1
-    (problem,) = status_of({"controller": with_devices(OWN, supervisor, 1.0)}).problems
+    (problem,) = build_status({"controller": add_devices(OWN, supervisor, 1.0)}).problems
     assert problem.startswith(NOT_FOLLOWED)
     assert not supervisor.find_problems(TOLD_S)
 
@@ -87,7 +87,7 @@ def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:
     log = FairLog[int](max_entries=3)
     for number in range(10):
         log.add(str(number), number)
-    assert log.entries() == [7, 8, 9]
+    assert log.list_entries() == [7, 8, 9]
 
 
 def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
     monkeypatch.setattr(guard, "find_peer", lambda fd, port: ("", 0))
     watching = guard.ConnectionGuard(1, None, 0)
     for fd in range(1000):
-        watching.opened(fd)
+        watching.add_connection(fd)
     numbers = []
     for at_s, megabytes in ((1.0, 100), (1.5, 101), (1.6, 120), (2.5, 120), (2.7, 120)):
         with monkeypatch.context() as patch:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from drlctl.controller.history import History, Point
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.explanation import explain
-from drlctl.controller.page.routes import page_routes
+from drlctl.controller.page.routes import make_page_routes
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
@@ -38,9 +38,9 @@ def test_a_point_has_the_figures_of_its_step() -> None:
     history = History(lambda: now_s[0])
     for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("ok", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
         history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
-    assert history.points() == []
+    assert history.list_points() == []
     now_s[0] = 102.0
-    assert history.points() == [
+    assert history.list_points() == [
         Point(at_s=100, num_requests=3, num_missed=1, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
     ]
 
@@ -51,7 +51,7 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     supervisor, world = supervised(max_drift=1.5)
     world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
     world.run(30)
-    explained = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)
+    explained = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)
     best = explained.candidates[0]
     assert best.is_chosen
     assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
@@ -62,13 +62,13 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
 def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
     supervisor = Supervisor(released(rule_bundle(), chooser="random"), Metrics(lambda: True))
     device_of(supervisor, b"first").run(1)
-    candidates = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies).candidates
+    candidates = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies).candidates
     assert [one.preference for one in candidates if one.is_chosen] == [None]
 
 
 @pytest.mark.slow
 def test_every_address_of_the_page_needs_the_token() -> None:
-    routes = page_routes(supervised()[0], lambda: False)
+    routes = make_page_routes(supervised()[0], lambda: False)
     with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=routes)) as http:
         assert {page(http.address + path)[0] for path in routes} == {401}
 
@@ -82,7 +82,9 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         world.run(seconds)
         supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
 
-    with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=page_routes(supervisor, lambda: is_ready[0]))) as http:
+    with contextlib.closing(
+        HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0]))
+    ) as http:
         tab = browser.new_page()
         tab.on("pageerror", lambda error: errors.append(error))
         tab.on("console", lambda message: errors.append(message.text))
@@ -104,7 +106,7 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         tab.wait_for_selector("#latency path[d^='M']", state="attached")
         assert tab.is_hidden("#wrong")
         for correct in (True, True, True, False):
-            supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.entries()[-1].ended, correct=correct), 1.0)
+            supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct), 1.0)
         tab.wait_for_selector("#wrong .figure:has-text('1 of 4')")
         for width in (1280, 390):
             tab.set_viewport_size({"width": width, "height": 800})

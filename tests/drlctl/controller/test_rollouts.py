@@ -90,7 +90,7 @@ def test_an_order_withdraws_a_candidate() -> None:
     supervisor = started(old)
     supervisor.offer(new)
     supervisor.offer(old, "back")
-    assert (supervisor.loaded, supervisor.rollout().candidate) == (old, None)
+    assert (supervisor.loaded, supervisor.make_rollout().candidate) == (old, None)
     assert "is withdrawn" in supervisor.view.news
 
 

@@ -13,14 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from drlctl.controller.trial import GATHER_S, Trial, TrialState, is_candidates, majority_of
+from drlctl.controller.trial import GATHER_S, Trial, TrialState, find_majority, is_candidates
 from drlctl.controller.votes import (
     NUM_PAIRS,
     T_999,
     Totals,
     TurnPair,
     Vote,
-    trial_vote,
+    compute_vote,
 )
 from tests.drlctl.controller.fleet import MISS_COST, Device, Honest, idle, run
 
@@ -41,7 +41,7 @@ from tests.drlctl.controller.fleet import MISS_COST, Device, Honest, idle, run
     ],
 )
 def test_the_vote_of_a_device(costs: list[float], is_for: bool | None) -> None:
-    vote = trial_vote([TurnPair(Totals(1, 0, 1.0), Totals(1, 0, cost)) for cost in costs])
+    vote = compute_vote([TurnPair(Totals(1, 0, 1.0), Totals(1, 0, cost)) for cost in costs])
     assert (vote and vote.is_for) == is_for
 
 
@@ -82,7 +82,7 @@ def test_the_candidate_has_one_turn_of_each_round_and_on_average_the_middle_one(
 )
 def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, result: bool | None) -> None:
     kinds = {"+": Vote(True, "", is_final=False), "-": Vote(False, "", is_final=False), "!": Vote(False, ""), "?": None}
-    majority = majority_of([kinds[each] for each in votes])
+    majority = find_majority([kinds[each] for each in votes])
     assert (majority and majority.is_for) == result
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.progress import silent
+from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.client.test_right_answers import write_detector
@@ -28,7 +28,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         patch.setenv("DRLCTL_MODELS", str(folder / "models"))
         write_detector(folder)
         (folder / "net.onnx").rename("tomatoes.onnx")
-        return {"tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), silent).directory), "net": add()}
+        return {"tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), ignore_progress).directory), "net": add()}
 
 
 def device_config(models: dict[str, Path]) -> NodeConfig:

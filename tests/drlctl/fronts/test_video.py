@@ -19,11 +19,11 @@ from PIL import Image
 
 from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
-from drlctl.fronts.summary import findings
+from drlctl.fronts.summary import report_findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.video import follow_frames, read_frames, without_password
+from drlctl.runtime.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -92,8 +92,8 @@ def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
     manifest = replace(tiny_manifest(), classes=(), answer="tensors")
     about = {"answer": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
     answer = SimpleNamespace(**about, tensors={"depth": np.float32([[1, 2]])})
-    assert findings(answer, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
-    assert "outputs" not in findings(answer, tiny_manifest())
+    assert report_findings(answer, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
+    assert "outputs" not in report_findings(answer, tiny_manifest())
 
 
 TURNS = {
@@ -139,7 +139,7 @@ def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path:
     with pytest.raises(InvalidDataset, match=r"cannot read rtsp://127\.0\.0\.1:\d+: ") as refused:
         next(follow_frames(address))
     others = ("http://a/b?user=me@x.org&pwd=s3c", "rtsp://a/user=me&password=s3c", "RTMPS://me:s3c/ret@a/b")
-    assert "s3c" not in str(refused.value) + "".join(map(without_password, (address, *others)))
+    assert "s3c" not in str(refused.value) + "".join(map(hide_password, (address, *others)))
     write_video(tmp_path / "private.mkv", [tomato()])
     (tmp_path / "playlist.mp4").write_text("ffconcat version 1.0\nfile private.mkv\n")
     for name in ("playlist.mp4", "missing.mp4"):

@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.snapshot import snapshot
+from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.starts import RESTARTS_S, Starts
-from drlctl.controller.summary import with_devices
+from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import STUCK_S
-from drlctl.operate.status import status_of
+from drlctl.operate.status import build_status
 from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import KILLS
@@ -66,9 +66,9 @@ def test_status_page_and_metrics_have_the_same_problems() -> None:
     hear(supervisor, now_s, edge=present, edge2=present)
     report = replace(EMPTY, release=ReleaseView(present=number_of(present)), routes=(RouteReport(edge="edge", state=IN_USE),))
     supervisor.read(Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s)
-    texts = status_of({"controller": with_devices(OWN, supervisor, now_s)}).problems
+    texts = build_status({"controller": add_devices(OWN, supervisor, now_s)}).problems
     assert [text.partition(";")[0] for text in texts] == ["d fails", "edge2 is reached by no device"]
-    assert tuple(problem.text for problem in snapshot(supervisor).problems) == texts
+    assert tuple(problem.text for problem in take_snapshot(supervisor).problems) == texts
     metrics = Metrics(lambda: True)
     metrics.set_problems(supervisor.find_problems(now_s))
     assert b'drlctl_problems{kind="requests"} 1.0' in metrics.exposition()

@@ -83,7 +83,7 @@ def test_clients_cannot_make_labels_without_limit() -> None:
 
 
 def test_names_follow_the_conventions() -> None:
-    """Base units at the end, `_total` for counters only, and a meaning for each."""
+    """Base units at the end, `_sum_widths` for counters only, and a meaning for each."""
     for metric in NODE_METRICS:
         assert re.fullmatch(r"drlctl_(node|device)_[a-z_]+", metric.name)
         assert metric.name.endswith("_total") == (metric.kind == "counter")
@@ -112,7 +112,7 @@ def test_a_node_without_a_node_above_has_no_link() -> None:
     assert "drlctl_node_upstream_up{}" not in samples(health_of(make_node("cloud", upstream=False)))
     edge = make_node("edge")
     assert samples(health_of(edge, 0.7))["drlctl_node_upstream_up{}"] == 1
-    edge.node.peers.up.lost("test")  # type: ignore[union-attr]
+    edge.node.peers.up.mark_lost("test")  # type: ignore[union-attr]
     assert samples(health_of(edge, 0.8))["drlctl_node_upstream_up{}"] == 0
 
 

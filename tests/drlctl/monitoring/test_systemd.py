@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from drlctl.monitoring.systemd import _watchdog_period_s, counts_as_started, notifying
+from drlctl.monitoring.systemd import _read_watchdog_period_s, counts_as_started, notify_systemd
 from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, DaemonProcess, run_joined, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
@@ -34,11 +34,11 @@ def test_notifications_follow_the_health(systemd: socket.socket) -> None:
     """Nothing before the process is ready, and nothing while its loop hangs."""
     answers = iter([True, False, False, True])
     health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(answers, False)))
-    with notifying(health):
+    with notify_systemd(health):
         until(lambda: health.ready.call_count > 2)
     assert not counts_as_started()
     health.ready.return_value = True
-    with notifying(health):
+    with notify_systemd(health):
         until(lambda: health.live.call_count > 6)
     assert [systemd.recv(64) for _ in range(4)] == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1", b"STOPPING=1"]
     assert counts_as_started()
@@ -48,15 +48,15 @@ def test_notifications_follow_the_health(systemd: socket.socket) -> None:
 def test_invalid_watchdogs_and_those_of_others_are_ignored(
     systemd: socket.socket, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
 ) -> None:
-    assert _watchdog_period_s() == 0.01
+    assert _read_watchdog_period_s() == 0.01
     monkeypatch.setenv(variable, value)
-    assert _watchdog_period_s() is None
+    assert _read_watchdog_period_s() is None
 
 
 def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "/no/such/socket")
     health = Mock()
-    with notifying(health):
+    with notify_systemd(health):
         until(lambda: health.ready.call_count > 2)
     assert caplog.text.count("cannot notify systemd") == 1
 

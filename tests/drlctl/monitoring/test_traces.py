@@ -21,7 +21,7 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="needs the 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from drlctl.client.client import Client
-from drlctl.monitoring.traces import Traces, endpoint_of, steps_of
+from drlctl.monitoring.traces import Traces, build_spans, resolve_endpoint
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Breakdown, Outcome
 from tests.drlctl.processes import START_LIMIT_S
@@ -56,7 +56,7 @@ def attribute(owner: Any, key: str) -> Any:
 def test_every_part_of_the_latency_is_in_a_span() -> None:
     """Also parts that are added to Breakdown later."""
     ones = {name: (1.0,) * len(zero) if isinstance(zero, tuple) else 1.0 for name, zero in msgspec.structs.asdict(Breakdown()).items()}
-    assert steps_of(Breakdown(**ones)).duration_s == Breakdown(**ones).total_s()
+    assert build_spans(Breakdown(**ones)).duration_s == Breakdown(**ones).total_s()
 
 
 def test_spans_of_three_tiers_are_nested(receiver: Receiver) -> None:
@@ -102,7 +102,7 @@ def test_a_receiver_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture
 @pytest.mark.parametrize("url", ["collector:4318", "grpc://collector", "http://", "http://collector:port", "http://["])
 def test_invalid_urls_are_refused(url: str) -> None:
     with pytest.raises(InvalidConfig, match="traces_url"):
-        endpoint_of(url)
+        resolve_endpoint(url)
 
 
 @pytest.mark.live

@@ -87,4 +87,4 @@ def test_each_device_has_its_own_requests(first: LiveSystem) -> None:
 def test_more_devices_need_no_other_profile() -> None:
     """Scenarios with one and with several devices can use the same profile."""
     alone = msgspec.structs.replace(SCENARIO, topology=msgspec.structs.replace(SCENARIO.topology, num_devices=1))
-    assert alone.topology_digest() == SCENARIO.topology_digest()
+    assert alone.hash_topology() == SCENARIO.hash_topology()

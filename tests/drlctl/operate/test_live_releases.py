@@ -21,13 +21,13 @@ from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate import moving
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
-from drlctl.operate.releasing import RolloutEnd, end_of
+from drlctl.operate.releasing import RolloutEnd, find_rollout_end
 from drlctl.policy.choosers import name_chooser
 from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
-from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring, make_keys
@@ -43,7 +43,7 @@ from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.site.members import changing_members
+from drlctl.site.members import edit_members
 from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
@@ -168,7 +168,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
         def ask() -> RolloutEnd | None:
             with contextlib.suppress(DrlctlError):
                 client.infer(red_picture(), deadline_s=30.0)
-            return end_of(order, ReleaseFolder(site).state(), is_patient=False)
+            return find_rollout_end(order, ReleaseFolder(site).state(), is_patient=False)
 
         until(lambda: ask() is not None, 60.0)
         end = ask()
@@ -182,7 +182,7 @@ def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again
     keys, store = site.parent / "keys", site.parent / "store"
     make_keys(keys)
     prepare_site(site)
-    with changing_members(site) as members:
+    with edit_members(site) as members:
         members.add("edge", Keyring(keys).own.public, "edge")
     file = ReleaseFolder(site).read(1).file
     job = LoadRelease(ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0))
@@ -221,7 +221,7 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
             device = stack.enter_context(joined(site, "device", controller.address, hall.address, other_edges=(yard.address,)))
             with Session(context, hall.address) as session:
                 until(lambda: session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1, 30.0)
-            monkeypatch.setattr(moving, "edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
+            monkeypatch.setattr(moving, "find_edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
             moved = moving.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
             assert (moved.num_moved, moved.num_staying) == (1, 0)
             assert ReleaseFolder(site).state().view.label.endswith("hall moved to yard")
@@ -263,7 +263,7 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
     with pytest.raises(InvalidRelease, match="release 3 is on its way"):
         order_move("shed", "yard")
     assert carried_out(*waiting) == [("hall", "yard")]
-    assert (waiting[0].moved_to("hall", "key"), waiting[0].moved_to("hall", "another key")) == ("tcp://yard:1", None)
+    assert (waiting[0].find_move_address("hall", "key"), waiting[0].find_move_address("hall", "another key")) == ("tcp://yard:1", None)
     assert carried_out(*order_move("shed", "yard")) == [("hall", "yard"), ("shed", "yard")]
     assert carried_out(*order_move("yard", "hall")) == [("shed", "yard"), ("yard", "hall")]
 
@@ -276,7 +276,7 @@ def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site:
     for _ in range(NUM_KEPT + 1):
         publish(site, [new.folder], [ModelPolicy(new.bundle)])
     assert folder.numbers() == list(range(3, NUM_KEPT + 3))
-    assert not folder.store.read(stored_files(load_manifest(old.folder))[0].sha256)
+    assert not folder.store.read(list_stored_files(load_manifest(old.folder))[0].sha256)
     folder.check_files(folder.read(3))
 
 
@@ -287,7 +287,7 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
         if done.returncode:
             return done.stderr
         folder = ReleaseFolder(site)
-        made = folder.read(folder.present()).release
+        made = folder.read(folder.find_present()).release
         return f"{' '.join(made.versions)}: {' '.join(made.policies)}"
 
     assert release(str(digits_model)) == "net digits-cnn: net digits-cnn"
@@ -300,7 +300,7 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
 
 def test_a_changed_release_is_refused(site: Path) -> None:
     path = site / "releases" / "1.json"
-    signers = Keyring(site / "keys").signers()
+    signers = Keyring(site / "keys").read_signers()
     assert ReleaseFolder(site).read(1, signers).release.number == 1
     path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
     (site / "releases/1.spare").unlink()
@@ -312,7 +312,7 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
     def release(*arguments: str) -> str:
         done = run_here("release", *arguments, "--no-wait", "--site", str(site), cwd=site)
         folder = ReleaseFolder(site)
-        return done.stderr if done.returncode else folder.read(folder.present()).release.policies["net"].chooser
+        return done.stderr if done.returncode else folder.read(folder.find_present()).release.policies["net"].chooser
 
     assert release("--policy", "edge-only") == release(str(versions[1].folder)) == "edge-only"
     assert "did you mean 'greedy'" in release("--policy", "gredy")

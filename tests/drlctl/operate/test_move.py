@@ -26,7 +26,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.peers.edge_choice import SILENT, UNTRUSTED
-from drlctl.runtime.topology import TierConfig, Topology, without_emulation
+from drlctl.runtime.topology import TierConfig, Topology, strip_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.keys import allow
@@ -36,7 +36,7 @@ from tests.runtime.protocol_helpers import release_move
 
 MODEL, DEADLINE_S = "digits-cnn", 30.0
 ON_EDGE = Decision(model=MODEL, variant="fp32", cuts=(0, 7), exit=2)
-TOPOLOGY = without_emulation(Topology(edge=TierConfig(cache=CacheConfig(ttl_s=600.0)), peer_timeout_s=30.0))
+TOPOLOGY = strip_emulation(Topology(edge=TierConfig(cache=CacheConfig(ttl_s=600.0)), peer_timeout_s=30.0))
 
 
 class Site:

@@ -17,25 +17,25 @@ from msgspec.structs import replace
 
 from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
-from drlctl.operate.status import status_of
+from drlctl.operate.status import build_status
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
-from drlctl.runtime.artifacts.store import stored_files
+from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
-from drlctl.runtime.files import cache_dir, models_dir, write_json
+from drlctl.runtime.files import get_cache_dir, get_models_dir, write_json
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
-from drlctl.runtime.models.registry import add_folder, find_spec, names, remove
+from drlctl.runtime.models.registry import add_folder, find_spec, list_names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.runtime.profiling.reference import reference_profile
-from drlctl.runtime.progress import silent
+from drlctl.runtime.profiling.reference import build_reference_profile
+from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.workflows.modelling.building import add_model, build_model
-from drlctl.workflows.profiles.files import find_pair, new_profile_path, profile_path
+from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.workflows.profiles.test_files import MINE
 from tests.runtime.live_helpers import wait_for_all_tiers
@@ -67,7 +67,7 @@ def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path
     model.graph.initializer.extend([onnx.numpy_helper.from_array(mix, "first"), onnx.numpy_helper.from_array(5 * mix.T, "last")])
     onnx.save(model, "net.onnx")
     np.savez("net.npz", x=INPUTS, labels=labels, classes=np.array(CLASSES))
-    return Path(add_model("net.onnx", ModelOptions(data="net.npz"), silent).directory)
+    return Path(add_model("net.onnx", ModelOptions(data="net.npz"), ignore_progress).directory)
 
 
 def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
@@ -109,15 +109,15 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
         assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
     difference = f"has version {before.version} of net, expected {after.version};"
-    assert status_of({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
+    assert build_status({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:
     folder = add()
-    profile = reference_profile(folder)
-    path = profile_path("net")
+    profile = build_reference_profile(folder)
+    path = get_profile_path("net")
     save_profile(profile, path)
-    assert new_profile_path("net", MINE) != path  # it is still of use
+    assert choose_profile_path("net", MINE) != path  # it is still of use
     version = load_manifest(add((1, 2, 0))).version
     with pytest.raises(InvalidProfile, match=f"version {version} in place of {profile.model_version}; measure it again"):
         find_pair(MINE, path=path)
@@ -134,7 +134,7 @@ def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(tmp_path:
     monkeypatch.setattr(build, "SOFTWARE_VERSION", "99.0")
     assert ensure_model("net") == folder
     assert Path(find_spec("net").graph).is_file()
-    entry = models_dir() / "net.model.json"
+    entry = get_models_dir() / "net.model.json"
     write_json(entry, json.loads(entry.read_text()) | {"spec": {"of": "a later drlctl"}})
     assert ensure_model("net") == folder
 
@@ -147,7 +147,7 @@ def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
     shutil.rmtree(second)
     with pytest.raises(UnknownModel, match="drlctl models build net"):
         ensure_model("net")
-    assert Path(build_model("net", ModelOptions(), silent).directory) == ensure_model("net")
+    assert Path(build_model("net", ModelOptions(), ignore_progress).directory) == ensure_model("net")
 
 
 def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere) -> None:
@@ -156,8 +156,8 @@ def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere)
     shutil.copytree(folder, "copy")
     add((1, 2, 0))
     assert run_here("models", "remove", "net", cwd=tmp_path).returncode == 0
-    assert not [path for path in models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"]
-    assert "net" not in names()
+    assert not [path for path in get_models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"]
+    assert "net" not in list_names()
 
     Path("copy/extra.py").write_text("")
     added = json.loads(run_here("models", "add", "copy", "--json", cwd=tmp_path).stdout)
@@ -187,7 +187,7 @@ def rewritten(old: str, new: str) -> Callable[[Path], object]:
 
 
 def flip_bytes(folder: Path) -> None:
-    path = folder / stored_files(load_manifest(folder))[0].path
+    path = folder / list_stored_files(load_manifest(folder))[0].path
     path.write_bytes(path.read_bytes()[::-1])
 
 
@@ -223,16 +223,16 @@ def test_models_of_an_earlier_drlctl_are_taken_over() -> None:
     """They are in the cache.  If there are several versions, the user chooses."""
     old = add()
     new = add((1, 2, 0))
-    cached = cache_dir() / "models"
+    cached = get_cache_dir() / "models"
     write_json(cached / "net.spec.json", find_spec("net"))
     for folder in (old, new):
         folder.rename(cached / folder.name)
-    (models_dir() / "net.model.json").unlink()
-    assert "net" in names()
+    (get_models_dir() / "net.model.json").unlink()
+    assert "net" in list_names()
     with pytest.raises(UnknownModel, match=f"several versions .*models add FOLDER.*{old.name}"):
         find_model("net")
     shutil.rmtree(cached / old.name)
     version = load_manifest(cached / new.name).version
-    assert ensure_model("net").parent == models_dir()
+    assert ensure_model("net").parent == get_models_dir()
     shutil.rmtree(cached)
     assert load_manifest(ensure_model("net")).version == version

@@ -35,7 +35,7 @@ def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path
         assert len(variant.reconstruction_nmse) == 8
         assert variant.reconstruction_nmse[0] == 0.0
         assert all(error > 0 for error in variant.reconstruction_nmse[1:])
-    assert len(attacked.rows()) == 16
+    assert len(attacked.format_rows()) == 16
     assert phases[-1] == "attacking cut 7 of int8"
     pictures = attacked.save_pictures(tmp_path / "profile.json")
     assert [path.name for path in pictures] == ["profile-reconstructed-fp32.png", "profile-reconstructed-int8.png"]

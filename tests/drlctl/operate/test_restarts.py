@@ -81,8 +81,8 @@ def test_a_known_node_starts_before_the_site_is_prepared(tmp_path: Path, monkeyp
     code = """import os, sys; open(sys.argv[1], "x").write(str(os.getpid())); print('{"ready": true}', flush=True); sys.stdin.read()"""
     monkeypatch.setattr(services.Unit, "command", property(lambda unit: [sys.executable, "-c", code, str(tmp_path / unit.name)]))
     monkeypatch.setattr(services, "HEAD_START_S", 60.0)
-    node = services.node_unit(tmp_path)
-    units = [services.controller_unit(tmp_path), *[node] * (not is_removed)]
+    node = services.make_node_unit(tmp_path)
+    units = [services.make_controller_unit(tmp_path), *[node] * (not is_removed)]
 
     def prepare() -> list[services.Unit]:
         assert [path.name for path in tmp_path.iterdir()] == ["node"]

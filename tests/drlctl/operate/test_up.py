@@ -11,7 +11,7 @@ import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.client.client import Client
-from drlctl.site.folder import RELEASES_NAME, occupy, site_dir, temporary_site_dir
+from drlctl.site.folder import RELEASES_NAME, find_site_dir, get_temporary_site_dir, occupy
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
 
@@ -24,11 +24,11 @@ def has_ended(process: psutil.Process) -> bool:
 
 def test_commands_mean_the_site_of_up_unless_the_lasting_one_runs(tmp_path: Path) -> None:
     with use_home(tmp_path):
-        with occupy(temporary_site_dir().parent, ""):
-            assert site_dir() == temporary_site_dir()
+        with occupy(get_temporary_site_dir().parent, ""):
+            assert find_site_dir() == get_temporary_site_dir()
             with occupy(tmp_path / "site" / RELEASES_NAME, ""):
-                assert site_dir() == tmp_path / "site"
-        assert site_dir() == tmp_path / "site"
+                assert find_site_dir() == tmp_path / "site"
+        assert find_site_dir() == tmp_path / "site"
 
 
 @pytest.mark.timed

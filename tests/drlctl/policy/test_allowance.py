@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from drlctl.cli import app
-from drlctl.envs.cost.model import allowed_decisions
+from drlctl.envs.cost.model import list_allowed_decisions
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
-from drlctl.policy.generalist import generalist_for, make_general_policy
+from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -22,7 +22,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.description import read_description
 from drlctl.site.releases import ReleaseFolder
@@ -83,7 +83,7 @@ def test_only_a_shipped_model_is_lossy_by_default() -> None:
 
 
 def test_a_shipped_scenario_allows_no_loss_for_a_users_model() -> None:
-    decisions = allowed_decisions(manifest_profile(OWN), load_scenario("congested").of_model("tiny"))
+    decisions = list_allowed_decisions(build_manifest_profile(OWN), load_scenario("congested").replace_model("tiny"))
     assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
 
 
@@ -107,7 +107,7 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = generalist_for(manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]))
+    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]))
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
     for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
@@ -123,10 +123,10 @@ def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> Non
 
 
 def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
-    task = manifest_profile(replace(OWN, models=("small", "large")))
+    task = build_manifest_profile(replace(OWN, models=("small", "large")))
     with pytest.raises(InvalidConfig, match="cannot limit a task"):
-        allowed_decisions(task, scenario_of(["goals.changed_answers=0"]))
-    assert {each.variant for each in allowed_decisions(task, scenario_of([]))} == {"fp32"}
+        list_allowed_decisions(task, scenario_of(["goals.changed_answers=0"]))
+    assert {each.variant for each in list_allowed_decisions(task, scenario_of([]))} == {"fp32"}
 
 
 @pytest.mark.parametrize(
@@ -134,15 +134,15 @@ def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
     [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "goals.changed_answers=0.001"], False)],
 )
 def test_the_switch_for_confident_exits_allows_only_those_and_keeps_to_a_share(settings: list[str], is_allowed: bool) -> None:
-    profile = manifest_profile(OWN)
+    profile = build_manifest_profile(OWN)
     variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
-    decisions = generalist_for(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
+    decisions = pack_generalist(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
     assert any(each.early_exit for each in decisions) == is_allowed
     assert {each.exit for each in decisions} == {1}
 
 
 def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    generalist_for(manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
+    pack_generalist(build_manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
     (warning,) = caplog.messages
     assert "'pruned'" in warning
 
@@ -169,7 +169,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
-    wide = make_general_policy(manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]), "greedy")
+    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]), "greedy")
     policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
@@ -187,4 +187,4 @@ def test_the_earlier_profile_of_a_task_has_no_choice_that_its_device_refuses() -
     scenario = scenario_of(['techniques.picture_codecs=["webp30"]'])
     profile = make_task_profile(scenario)
     assert profile.evidence is None
-    assert {choice.codec for choice in allowed_decisions(profile, scenario)} == {"identity"}
+    assert {choice.codec for choice in list_allowed_decisions(profile, scenario)} == {"identity"}

@@ -24,7 +24,7 @@ from drlctl.policy.model_policy import open_policy, pack_policy
 from drlctl.runtime.errors import InvalidInput, NotAllowed
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.topology import Topology
 from tests.drlctl.policy.test_generalist import MANIFEST, speeds
 from tests.drlctl.processes import until
@@ -59,7 +59,7 @@ class Own:
 
 @cache
 def pack_files() -> list[bytes]:
-    return pack_policy(make_general_policy(manifest_profile(MANIFEST), load_scenario("local"), "any"))[1]
+    return pack_policy(make_general_policy(build_manifest_profile(MANIFEST), load_scenario("local"), "any"))[1]
 
 
 def load(chooser: str, *allowed: str) -> RunningPolicy:

@@ -138,4 +138,4 @@ def test_every_observation_gets_a_decision_of_the_catalogue_or_none(observation:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(observation), type=Observation) == observation
     for policy in start_both():
         decision = policy.decide(observation).decision
-        assert decision is None or decision.candidate() in make_cost_model()
+        assert decision is None or decision.to_candidate() in make_cost_model()

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.explanation import explain
-from drlctl.controller.page.snapshot import snapshot
+from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import SILENT_S, Supervisor
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.ranges import LinkRange
-from drlctl.policy.drift import DriftWatch, link_times
+from drlctl.policy.drift import DriftWatch, compare_link_times
 from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
 from drlctl.runtime.profiling.profile import Cores
 from tests.drlctl.world import World, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
@@ -32,15 +32,17 @@ def beyond(supervisor: Supervisor, name: str = "device") -> dict[str, float]:
 @pytest.mark.parametrize(("rate", "times"), [(1e4, (0.03, 0.12)), (2e5, (0.025, 0.025)), (1e7, (0.021, 0.0201))])
 def test_a_link_is_compared_with_the_nearest_rate_of_its_training(rate: float, times: tuple[float, float]) -> None:
     link = LinkView(rate_bytes_per_s=rate, delay_s=0.01, outstanding_bytes=0, age_s=0)
-    assert link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000, 0.3) == pytest.approx(times)
+    assert compare_link_times(link, LinkRange(lowest_bytes_per_s=1e5, highest_bytes_per_s=1e6, delay_s=0.01), 1000, 0.3) == pytest.approx(
+        times
+    )
 
 
 def test_the_cost_of_a_request_uses_the_expected_error() -> None:
     ended, model = replace(supervised()[1].run(0.25)[0], latency_s=0.05, energy_joules=0.1), true_model()
     error = model.expected_error[model.find(ended.decision)]
-    assert RequestComparer(model).cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
-    assert RequestComparer(model).cost(replace(ended, correct=False), by_label=True) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2)
-    assert RequestComparer(model).cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
+    assert RequestComparer(model).compute_cost(ended) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2 * error)
+    assert RequestComparer(model).compute_cost(replace(ended, correct=False), by_label=True) == pytest.approx(4 * 0.05 + 0.2 * 0.1 + 2)
+    assert RequestComparer(model).compute_cost(replace(ended, status="overload", decision=None)) == pytest.approx(4 * 0.3 + 1 + 2 + 0.02)
 
 
 @pytest.mark.parametrize(("factor", "ratio"), [(0.5, 0.5), (1.0, 1.0), (3.0, 1.0), (6.0, 2.0)])
@@ -49,7 +51,7 @@ def test_any_time_between_all_threads_and_one_is_as_expected(factor: float, rati
     index = next(index for index, each in enumerate(model.decisions) if each.cuts[0] == model.exit_ends[each.exit])
     decision = model.decisions[index]
     ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(factor * model.device_s[index], 0.0, 0.0))
-    expected_s, measured_s = RequestComparer(model).times(make_observation(), ended)["device"]
+    expected_s, measured_s = RequestComparer(model).compare_times(make_observation(), ended)["device"]
     assert measured_s / expected_s == pytest.approx(ratio)
 
 
@@ -60,7 +62,7 @@ def test_on_the_direct_route_the_cloud_is_compared_with_the_edge_that_the_policy
     ended = replace(supervised()[1].run(0.25)[0], decision=decision, exit=decision.exit, busy_s=(0.0, 0.0, model.edge_s[index]))
     seen = make_observation(cloud__reachable=False)
     device, edge, cloud = seen.nodes
-    times = RequestComparer(model).times(replace(seen, nodes=(device, replace(edge, time_factor=0.25), cloud)), ended)
+    times = RequestComparer(model).compare_times(replace(seen, nodes=(device, replace(edge, time_factor=0.25), cloud)), ended)
     assert "edge" not in times
     assert times["cloud"].measured_s / times["cloud"].expected_s == pytest.approx(4.0)
 
@@ -199,5 +201,5 @@ def test_no_report_breaks_the_controller_or_its_page(
     for at_s in range(1, 25):
         supervisor.read(Sender(b"first"), report, at_s)
     json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)
-    msgspec.json.encode([snapshot(supervisor), explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies)])
+    msgspec.json.encode([take_snapshot(supervisor), explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)])
     assert device_of(supervisor, b"honest").run(1)[-1].decided_by == "policy"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.operate.node import serve
-from drlctl.policy.fallback import queue_price_fallback
+from drlctl.policy.fallback import load_fallback
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.files import write_json
 from drlctl.runtime.node.config import NodeConfig
@@ -24,7 +24,7 @@ def cost_model(tmp_path: Path) -> Path:
 
 def test_a_cost_model_of_another_model_is_refused(cost_model: Path, digits_model: Path) -> None:
     """A node does not start with a cost model of another model, and the error names both."""
-    assert callable(queue_price_fallback(cost_model, "other"))
+    assert callable(load_fallback(cost_model, "other"))
     config = NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),), cost_model=str(cost_model))
     with pytest.raises(InvalidProfile, match=r"'other'.*'digits-cnn'"):
         serve(config)

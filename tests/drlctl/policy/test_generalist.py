@@ -14,15 +14,15 @@ from drlctl.controller.page.explanation import explain
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.generalist import generalist_for
+from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Breakdown, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import Tick
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from tests.drlctl.world import released
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest
@@ -33,7 +33,7 @@ MANIFEST: Manifest = tiny_manifest()
 
 @cache
 def bundle() -> Bundle:
-    return generalist_for(manifest_profile(MANIFEST))
+    return pack_generalist(build_manifest_profile(MANIFEST))
 
 
 def speeds(slowdown: float, version: str = MANIFEST.version) -> dict[str, Speed]:
@@ -92,7 +92,7 @@ def test_a_replaced_edge_counts_from_its_first_answer() -> None:
 def test_a_slow_device_expects_its_backlog_before_it_has_computed() -> None:
     device = started(20.0, upstream=False)
     device.handle(submit(1, 0.72, deadline_s=2.0))
-    assert device.node.telemetry(0.72)[0].backlog_s == pytest.approx(20 * 0.031)
+    assert device.node.collect_telemetry(0.72)[0].backlog_s == pytest.approx(20 * 0.031)
 
 
 @pytest.mark.parametrize(("reported", "used_s", "beyond"), [(5.0, 12, set()), (1.0, 12, {"edge"}), (1.0, 2, set())])
@@ -102,7 +102,7 @@ def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: 
     observation = replace(make_observation(deadline_s=2.0), model=MANIFEST.model)
     parts = Breakdown(compute_s=(0.0, 5 * 0.031, 0.0))
     outcome = Outcome(request_id=1, status="ok", decision=decision((0, 3)), exit=1, latency_s=0.9, deadline_s=2.0, breakdown=parts)
-    ended, origins = (ended_of(1, outcome),), (DecisionOrigin(observation=observation, reason="policy"),)
+    ended, origins = (summarise_outcome(1, outcome),), (DecisionOrigin(observation=observation, reason="policy"),)
     seen: set[str] = set()
     for at_s in np.arange(0, 12, 0.25).tolist():
         edge = NodeTelemetry(tier="edge", speeds=speeds(reported if at_s >= 3 else 1.0))
@@ -129,10 +129,10 @@ def test_the_page_explains_a_decision_with_the_speeds_that_the_device_had(own: f
     observation = replace(make_observation(cloud__reachable=False, deadline_s=2.0), model=MANIFEST.model)
     policy = RunningPolicy(ModelPolicy(bundle()))
     policy.fallback.follow(nodes)
-    ended = ended_of(1, Outcome(request_id=1, status="ok", decision=policy.decide(observation).decision, exit=1, deadline_s=2.0))
+    ended = summarise_outcome(1, Outcome(request_id=1, status="ok", decision=policy.decide(observation).decision, exit=1, deadline_s=2.0))
     origin = DecisionOrigin(observation=observation, reason="policy", digest=bundle().manifest.digest)
     supervisor = Supervisor(released(bundle()), Metrics(lambda: True))
     supervisor.read(Sender(b"a"), DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=(ended,), origins=(origin,)), 0.0)
-    candidates = explain(supervisor.history.requests.entries()[-1], supervisor.loaded.policies).candidates
+    candidates = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies).candidates
     assert max(candidates, key=lambda one: one.preference or 0.0).is_chosen
     assert max(one.parts_s[0] for one in candidates) == pytest.approx(own * 0.031)

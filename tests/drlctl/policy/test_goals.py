@@ -12,14 +12,14 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.generalist import generalist_for
+from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.device.auditor import _summarise
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import pack
@@ -38,7 +38,7 @@ class Camera:
         scenario = scenario_of(list(settings))
         limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
-        policy = RunningPolicy(ModelPolicy(generalist_for(manifest_profile(manifest), without_privacy).as_rule()))
+        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(manifest), without_privacy).as_rule()))
         self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True)
         self.device._auditor._random.seed(0)
         self.messages = Counter[type]()

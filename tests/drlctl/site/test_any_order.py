@@ -19,7 +19,7 @@ from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 from drlctl.site.follower import RunningMember
 from drlctl.site.machine import save_machine
-from drlctl.site.members import Members, changing_members
+from drlctl.site.members import Members, edit_members
 from tests.drlctl.site.virtual_site import VirtualMachine, VirtualSite
 from tests.runtime.faults.seeds import seeds
 
@@ -46,7 +46,7 @@ class Story:
         """The releases that came into use while the controller could not write.  Health says that it loses them."""
         self.dropped: dict[str, set[str]] = {}
         """Process -> the removed peers that it has stopped trusting."""
-        with changing_members(site.folder) as members:
+        with edit_members(site.folder) as members:
             for name in self.members:
                 members.add(name, OwnKey(self.draw.randbytes(32)).public, "device")
         site.start_controller()
@@ -73,7 +73,7 @@ class Story:
 
     def remove(self) -> None:
         if self.members.pop(name := self.choose().name, None):
-            with changing_members(self.site.folder) as members:
+            with edit_members(self.site.folder) as members:
                 members.remove(name)
             self.removed.add(name)
             for _ in range(2 if self.site.daemon else 0):
@@ -184,7 +184,7 @@ class Story:
                 machine.start()
         self.wait(1, 1)
         self.may_undo = True
-        with changing_members(self.site.folder) as members:
+        with edit_members(self.site.folder) as members:
             members.give_up_lost_changes()
         self.order = self.site.release()
         self.wait(*[2] * 8, 40, 40, 1000, *[2] * 4)

@@ -16,7 +16,7 @@ import pytest
 from drlctl.__main__ import main
 from drlctl.client.client import Client
 from drlctl.operate import services
-from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -73,7 +73,7 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
     prepare_site(site, free_address(), "127.0.0.1:0")
     model = build_spec(add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path)
     publish(site, [model], settings=["goals.in_time=0.9"])
-    joining = ("join", new_token(site, "device", 600)[0], "--name", "door", "--listen", free_address(), "--http", "0.0.0.0:0")
+    joining = ("join", issue_token(site, "device", 600)[0], "--name", "door", "--listen", free_address(), "--http", "0.0.0.0:0")
     with started(site, "init"), started(device, *joining):
         assert_answers(device)
         until(lambda: any(site.rglob("*.jsonl")) and (device / "ledger.json").exists() and ReleaseFolder(site).state().view.nodes, LIMIT_S)
@@ -118,7 +118,7 @@ def test_a_device_needs_only_its_key_and_its_release(folders: tuple[Path, Path])
             with started(device, "join"):
                 assert_answers(device)
         (device / "keys/own.key").write_text("")
-        with started(device, "join", new_token(site, "device", 600)[0]):
+        with started(device, "join", issue_token(site, "device", 600)[0]):
             assert_answers(device)
 
 

@@ -23,10 +23,10 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.controller.candidate import LoadedRelease
-from drlctl.envs.scenario import Scenario, load_scenario, shipped_scenarios
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
-from drlctl.operate.joined_node import SiteConfigurator, node_config
+from drlctl.operate.joined_node import SiteConfigurator, make_node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.operate.releasing import release_trained
 from drlctl.policy.generalist import make_general_policy, measure_reference
@@ -41,7 +41,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.site.description import (
     apply_settings,
     list_values,
@@ -85,10 +85,10 @@ def measuring_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(model_dir: Path, codecs: list[str]) -> Profile:
         key = ((model_dir / MANIFEST_NAME).read_bytes(), *codecs)
         if key not in known:
-            known[key] = reference_profile(model_dir, codecs)
+            known[key] = build_reference_profile(model_dir, codecs)
         return known[key]
 
-    monkeypatch.setattr("drlctl.policy.generalist.reference_profile", measure)
+    monkeypatch.setattr("drlctl.policy.generalist.build_reference_profile", measure)
 
 
 def found_site(folder: Path, model_dir: Path) -> Path:
@@ -113,19 +113,19 @@ def carry_out(site: Path, *, passes_trial: bool = True) -> None:
     if number not in (0, present) and (passes_trial or mode != "trial"):
         earlier = earlier[:-1] if mode == "back" else tuple(filter(None, (*earlier, present)))
         present = number
-    order = folder.last_order()
+    order = folder.read_last_order()
     assert order is not None
     folder.save(RolloutState(order_id=order.id, earlier=earlier, view=RolloutView(present=present)))
 
 
 def configure(tier: Tier, description: str) -> NodeConfig:
     machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="one", tier=tier))
-    return node_config(Path("machine"), machine, description)
+    return make_node_config(Path("machine"), machine, description)
 
 
 def read_policy(site: Path, release: Release | None = None) -> ModelPolicy:
     folder = ReleaseFolder(site)
-    return folder.policy(release or folder.read(folder.coming()[0] or folder.present()).release, "net")
+    return folder.policy(release or folder.read(folder.coming()[0] or folder.find_present()).release, "net")
 
 
 def train(policy: ModelPolicy, kappa: float) -> ModelPolicy:
@@ -138,7 +138,7 @@ def train(policy: ModelPolicy, kappa: float) -> ModelPolicy:
 def release_fitted(site: Path, model_dir: Path) -> None:
     """The last step of `drlctl fit --release`."""
     folder = ReleaseFolder(site)
-    old = folder.read(folder.present()).release.versions["net"]
+    old = folder.read(folder.find_present()).release.versions["net"]
     better: Any = SimpleNamespace(is_better=True)
     release_trained(
         site,
@@ -149,7 +149,7 @@ def release_fitted(site: Path, model_dir: Path) -> None:
 # ---------------------------------------------------------------- the text
 
 
-@pytest.mark.parametrize("name", shipped_scenarios())
+@pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(name: str, tmp_path: Path) -> None:
     scenario = load_scenario(name)
     text = change_description("", scenario, [])
@@ -308,7 +308,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
             fresh = make_general_policy(reference, scenario).cost_model
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
         elif key == "site.max_drift":
-            assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).ref().max_drift == value
+            assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift == value
         elif table in ("workload", "goals") or key == "techniques.early_exit":
             assert SiteConfigurator.read_limits(release.description) != SiteConfigurator.read_limits(first.description), key
         elif table == "site" or key == "fit.data.private":

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from drlctl.operate.founding import edge_address, new_token, prepare_node, prepare_site
-from drlctl.operate.joined_node import node_config, pages_of
+from drlctl.operate.founding import find_edge_address, issue_token, prepare_node, prepare_site
+from drlctl.operate.joined_node import configure_pages, make_node_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Holder, Keyring, read_allowed
 from drlctl.runtime.messages import (
     JoinQuery,
@@ -27,8 +27,8 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.site.follower import RunningMember
-from drlctl.site.machine import Machine, NodeOptions, check_host, everywhere, machine_name, own_key
-from drlctl.site.members import REMEMBERED_S, changing_members, read_members
+from drlctl.site.machine import Machine, NodeOptions, check_host, choose_machine_name, ensure_own_key, make_wildcard_address
+from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.tokens import Token, decode_token, encode_token, to_sign
 
@@ -45,10 +45,10 @@ class Site:
         self.keys: dict[str, OwnKey] = {}
 
     def token(self, tier: MemberKind = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
-        return decode_token(new_token(self.folder, tier, valid_s, uses)[0])
+        return decode_token(issue_token(self.folder, tier, valid_s, uses)[0])
 
     def join(self, token: Token, name: str, key: OwnKey | None = None, claimed: str = "") -> Membership | Refused:
-        key = key or OwnKey(new_seed())
+        key = key or OwnKey(generate_seed())
         query = JoinQuery(request_id=7, name=name, key=claimed or key.public, proof=key.sign(to_sign(token.key.public)))
         answer = self.registry.answer(Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", "")
         if isinstance(answer, Membership):
@@ -124,7 +124,7 @@ def test_the_record_decides_the_tier_and_names_stay_different(site: Site) -> Non
 
 def test_each_token_that_does_not_work_has_its_reason(site: Site) -> None:
     revoked = site.token()
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.revoke(members.invitations[0].id)
     assert "was revoked" in reason(site.join(revoked, "pi"))
     assert "expired at" in reason(site.join(site.token(valid_s=0), "pi"))
@@ -139,7 +139,7 @@ def test_a_token_that_expired_long_ago_leaves_the_keyring(site: Site) -> None:
 
 
 def test_a_machine_cannot_bring_a_key_that_is_not_new_and_its_own(site: Site) -> None:
-    trainer = OwnKey(new_seed())
+    trainer = OwnKey(generate_seed())
     site.join(site.token("trainer"), "ada", trainer)
     token = site.token(uses=9)
     assert "not proved" in reason(site.join(token, "pi", claimed=trainer.public))
@@ -159,13 +159,13 @@ def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> 
     for name, tier in tiers.items():
         site.start(name, tier)
     assert peers(site.join(site.token("client"), "ada")) == {}
-    told = {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
+    told = {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
     assert told["d1"] == {"ada": ("client",), "e1": ("edge",), "e2": ("edge",)}
     assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",), "e2": ("edge",)}
     assert told["c"] == {"ada": ("client",), "e1": ("peer",), "e2": ("peer",)}
-    assert site.registry.changes() == []
+    assert site.registry.take_changes() == []
     site.registry.follow(SiteFacts(has_direct_route=True))
-    direct = told | {peer.decode(): peers(membership) for peer, membership in site.registry.changes()}
+    direct = told | {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
     assert (direct["d1"], direct["e1"]) == (told["d1"] | {"c": ("edge",)}, told["e1"])
     assert direct["c"] == told["c"] | {"d1": ("peer",), "d2": ("peer",)}
 
@@ -193,11 +193,11 @@ def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, is_dire
 def test_a_device_learns_where_an_edge_is(site: Site, tmp_path: Path, source: str, is_exact: bool, hosts: list[str]) -> None:
     site.start("pi", "device")
     site.start("box", "edge", source, Place(hosts=("10.0.0.5",), port=7000), is_exact)
-    membership = dict(site.registry.changes())[b"pi"]
+    membership = dict(site.registry.take_changes())[b"pi"]
     assert isinstance(membership, Membership)
-    own_key(tmp_path)
+    ensure_own_key(tmp_path)
     RunningMember(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
-    assert Keyring(tmp_path / "keys").edges() == tuple(f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts)
+    assert Keyring(tmp_path / "keys").list_edges() == tuple(f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts)
     site.registry = Registry(site.folder)
     assert site.start("pi", "device").above == membership.above, "the controller knows it after a restart"
 
@@ -207,10 +207,10 @@ def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) 
     site.join(token, "pi")
     site.start("pi", "device")
     assert "pi" in peers(site.start("box", "edge"))
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.remove("pi")
     assert "pi" not in site.roles()
-    changes = dict(site.registry.changes())
+    changes = dict(site.registry.take_changes())
     assert peers(changes[b"box"]) == {}
     assert "was removed" in reason(changes[b"pi"])
     assert "was revoked" in reason(site.join(token, "pi"))
@@ -222,7 +222,7 @@ def test_a_damaged_file_changes_nothing(site: Site) -> None:
     token = site.token()
     for path in site.folder.glob("members.*"):
         path.write_text("{")
-    assert site.registry.changes() == []
+    assert site.registry.take_changes() == []
     assert site.start("box", "edge") == before
     assert "restore it from a backup" in reason(site.join(token, "pi"))
 
@@ -233,19 +233,19 @@ def test_the_first_node_is_a_member_that_keeps_its_options(site: Site) -> None:
     prepare_site(site.folder)
     machine = prepare_node(site.folder, "other", None, NodeOptions())
     assert machine is not None
-    config = node_config(site.folder / "node", machine)
+    config = make_node_config(site.folder / "node", machine)
     assert (config.name, config.tier, config.listen) == ("box", "edge", "tcp://0.0.0.0:7100")
     assert read_members(site.folder).hosts == ("hub",)
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.remove("box")
     assert prepare_node(site.folder, "box", "edge", NodeOptions()) is None
 
 
 def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) -> None:
-    own_key(tmp_path)
+    ensure_own_key(tmp_path)
     machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="pi", tier="device"))
-    local = pages_of(tmp_path, machine)
-    pages = pages_of(tmp_path, replace(machine, options=NodeOptions(http="0.0.0.0:8000")))
+    local = configure_pages(tmp_path, machine)
+    pages = configure_pages(tmp_path, replace(machine, options=NodeOptions(http="0.0.0.0:8000")))
     assert local is not None
     assert (local.address, local.keys) == ("127.0.0.1:8000", None)
     assert pages is not None
@@ -253,22 +253,22 @@ def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) ->
 
 
 def test_names_and_hosts_are_checked() -> None:
-    assert machine_name()
+    assert choose_machine_name()
     check_host("fd00::1")
     for wrong in ("hub:7003", "tcp://hub", "a b", "-x"):
         with pytest.raises(InvalidConfig, match="without a port"):
             check_host(wrong)
     with pytest.raises(InvalidConfig, match="letters, digits"):
-        machine_name("my pi")
+        choose_machine_name("my pi")
 
 
 def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
     site.join(site.token("client"), "ada")
     assert peers(site.start("box", "edge")) == {"ada": ("client",)}
     assert [machine.name for machine in site.registry.members.machines] == ["box"]
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.remove("ada")
-    assert peers(dict(site.registry.changes())[b"box"]) == {}
+    assert peers(dict(site.registry.take_changes())[b"box"]) == {}
     assert "ada" not in site.roles()
     assert "knows this key already" in reason(site.join(site.token("client"), "ada", site.keys["ada"]))
 
@@ -276,7 +276,7 @@ def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
 def test_a_damaged_keyring_is_written_again(site: Site) -> None:
     site.start("pi", "device")
     (site.folder / "keys" / "allowed.json").write_text("")
-    site.registry.changes()
+    site.registry.take_changes()
     assert site.roles()["pi"] == ("peer",)
 
 
@@ -284,29 +284,32 @@ def test_a_key_speaks_only_for_its_tier_and_a_token_not_at_all(site: Site) -> No
     site.start("pi", "device")
     device = Holder(name="pi", key=site.keys["pi"].public, roles=("peer",))
     report = NodeReport(name="pi", tier="device", release=ReleaseView())
-    assert site.registry.refusal(device, report) == ""
-    assert site.registry.refusal(device, replace(report, tier="edge")) == "pi has joined as device, not as edge"
-    assert site.registry.refusal(replace(device, roles=("invited",)), StatusQuery(request_id=0)) == "this key may only ask to join"
+    assert site.registry.explain_refusal(device, report) == ""
+    assert site.registry.explain_refusal(device, replace(report, tier="edge")) == "pi has joined as device, not as edge"
+    assert site.registry.explain_refusal(replace(device, roles=("invited",)), StatusQuery(request_id=0)) == "this key may only ask to join"
 
 
 def test_a_removed_machine_hears_why_it_gets_no_status(site: Site) -> None:
     site.start("pi", "device")
-    with changing_members(site.folder) as members:
+    with edit_members(site.folder) as members:
         members.remove("pi")
-    site.registry.changes()
+    site.registry.take_changes()
     for role in ("invited", "peer"):  # the keyring follows a moment later
-        assert site.registry.refusal(Holder(name="pi", key=site.keys["pi"].public, roles=(role,)), StatusQuery(request_id=0)) == REMOVED
+        assert (
+            site.registry.explain_refusal(Holder(name="pi", key=site.keys["pi"].public, roles=(role,)), StatusQuery(request_id=0))
+            == REMOVED
+        )
 
 
 def test_edges_are_found_by_name_as_other_machines_reach_them(site: Site) -> None:
     site.start("hall", "edge", "", Place(port=7000))
     site.start("yard", "edge", "10.0.0.5", Place(port=7001))
     site.start("big", "cloud", "10.0.0.6", Place(port=7000))
-    site.registry.changes()
-    assert edge_address(site.folder, "hall") == f"tcp://{site.keys['hall'].public}@hub:7000"
-    assert edge_address(site.folder, "yard") == f"tcp://{site.keys['yard'].public}@10.0.0.5:7001"
+    site.registry.take_changes()
+    assert find_edge_address(site.folder, "hall") == f"tcp://{site.keys['hall'].public}@hub:7000"
+    assert find_edge_address(site.folder, "yard") == f"tcp://{site.keys['yard'].public}@10.0.0.5:7001"
     with pytest.raises(InvalidInput, match="unknown edge 'big'"):
-        edge_address(site.folder, "big")
+        find_edge_address(site.folder, "big")
 
 
 def test_the_first_machine_keeps_its_tier(site: Site) -> None:
@@ -324,4 +327,4 @@ def test_a_host_without_a_default_route_listens_on_the_address_that_it_tells(
 ) -> None:
     monkeypatch.setattr("drlctl.site.machine.has_only_ipv6", lambda: False)
     monkeypatch.setattr("drlctl.site.machine.hosts_for_others", lambda: [host])
-    assert everywhere(7000) == listen
+    assert make_wildcard_address(7000) == listen

@@ -16,7 +16,7 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.client.client import Client
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.records import read_records
-from drlctl.operate.founding import new_token
+from drlctl.operate.founding import issue_token
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.training.measured_site import read_timelines
 from tests.drlctl.conftest import RunHere
@@ -42,7 +42,7 @@ def clients(digits_model: Path, tmp_path: Path) -> Iterator[list[Client]]:
     with contextlib.ExitStack() as stack:
         init = stack.enter_context(running(tmp_path, "init", "digits-cnn", *own, *(f"--set={setting}" for setting in SETTINGS)))
         assert any(line.startswith("drlctl join ") for line in init.stdout or ()), (tmp_path / "log").read_text()
-        token, _ = new_token(tmp_path / "site", "device", 600.0, max_uses=2)
+        token, _ = issue_token(tmp_path / "site", "device", 600.0, max_uses=2)
         for name, address in addresses.items():
             stack.enter_context(running(tmp_path / name, "join", token, "--name", name, "--listen", address, "--http", ""))
         found = [stack.enter_context(Client(address)) for address in addresses.values()]

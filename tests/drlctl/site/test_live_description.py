@@ -9,7 +9,7 @@ import pytest
 
 from drlctl.client.client import Client
 from drlctl.operate.publishing import publish
-from drlctl.operate.status import status_of
+from drlctl.operate.status import build_status
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -36,7 +36,7 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
 
     def read_traffic() -> float:
         with Context() as context, Session(context, address) as session:
-            (goal,) = status_of({"device": session.status()}).goals
+            (goal,) = build_status({"device": session.status()}).goals
             assert "goal traffic_bytes is met" in goal.describe()
             return goal.worst.value
 

@@ -91,7 +91,7 @@ def test_an_episode_starts_although_an_outage_has_lost_its_first_message(digits_
     model = (load_manifest(digits_model), load_sample(digits_model, "test"))
     with (
         Context() as context,
-        closing(context.router()) as device,
+        closing(context.open_router()) as device,
         LiveSystem(load_scenario("local"), device.address, "", *model) as system,
         ThreadPoolExecutor() as pool,
     ):

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from drlctl.client.client import Client
-from drlctl.operate.founding import new_token
+from drlctl.operate.founding import issue_token
 from drlctl.runtime.errors import DrlctlError, PeerLost
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.transport.session import Session
-from drlctl.runtime.transport.sockets import Context, port_of
-from drlctl.site.machine import join, own_key
+from drlctl.runtime.transport.sockets import Context, parse_port
+from drlctl.site.machine import ensure_own_key, join
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import Token
@@ -74,10 +74,10 @@ def test_an_unknown_token_does_not_wait_for_the_time_limit(tmp_path: Path, monke
     monkeypatch.setattr("drlctl.site.machine.ANSWER_S", 3600.0)
     monkeypatch.setattr("drlctl.site.machine.GLANCE_S", 0.0)
     monkeypatch.setattr("drlctl.runtime.transport.guard.HANDSHAKE_S", 0.0)
-    own = own_key(tmp_path / "site")
-    controller = bytes.fromhex((own if is_of_this_site else OwnKey(new_seed())).public)
-    with Context(str(tmp_path / "site" / "keys")) as context, contextlib.closing(context.router()) as router:
-        token = Token("device", controller, ("127.0.0.2", "127.0.0.1"), port_of(router.address), new_seed())
+    own = ensure_own_key(tmp_path / "site")
+    controller = bytes.fromhex((own if is_of_this_site else OwnKey(generate_seed())).public)
+    with Context(str(tmp_path / "site" / "keys")) as context, contextlib.closing(context.open_router()) as router:
+        token = Token("device", controller, ("127.0.0.2", "127.0.0.1"), parse_port(router.address), generate_seed())
         with pytest.raises(PeerLost, match=r"of 127\.0\.0\.1 is open, but no controller there knows this token"):
             join(tmp_path / "machine", token, "pi")
 
@@ -177,7 +177,7 @@ def test_a_copied_image_joins_and_outlasts_a_cloud_and_the_controllers_address(t
             return process
 
         init = start("first", "init", "digits-cnn", *own)
-        tokens = {tier: new_token(first / "site", tier, 600, 2)[0] for tier in ("device", "cloud")}
+        tokens = {tier: issue_token(first / "site", tier, 600, 2)[0] for tier in ("device", "cloud")}
         image = ("join", tokens["device"], "--image", "--name", "pi", "--listen", address, "--http", "")
         assert run_cli(*image, env=environment(tmp_path / "card")).returncode == 0
         shutil.copytree(tmp_path / "card", tmp_path / "copy")

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from drlctl.controller.daemon import Daemon
-from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.runtime import files
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel
@@ -33,7 +33,7 @@ from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_fram
 from drlctl.site.description import parse_description
 from drlctl.site.follower import RunningMember, make_query
 from drlctl.site.machine import Machine, NodeOptions, exchange, read_machine, save_machine
-from drlctl.site.releases import ReleaseFolder, site_key
+from drlctl.site.releases import ReleaseFolder, read_site_key
 from drlctl.site.tokens import decode_token, to_sign
 
 parse_once = cache(parse_description)
@@ -65,7 +65,7 @@ class VirtualSite:
         patch.setattr(JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job)))
         patch.setattr(ReleaseFolder, "check_files", lambda *_: None)
         prepare_site(self.folder, hosts=["hub"])
-        self.key = site_key(self.folder)
+        self.key = read_site_key(self.folder)
 
     def _write(self, path: Path, data: bytes) -> None:
         if any(map(path.is_relative_to, self.full_disks)):
@@ -86,10 +86,10 @@ class VirtualSite:
     def admits(self, key: OwnKey) -> bool:
         if self.daemon is not None:
             self.keyring.refresh()
-        return self.daemon is not None and self.keyring.holder(key.curve_public) is not None
+        return self.daemon is not None and self.keyring.find_holder(key.curve_public) is not None
 
     def tell(self, key: OwnKey, connection: bytes, message: Message) -> None:
-        self.router.sender = self.keyring.holder(key.curve_public)
+        self.router.sender = self.keyring.find_holder(key.curve_public)
         if self.router.sender is None:  # the list of keys is damaged, so the guard ends all connections
             self.inboxes.clear()
             return
@@ -119,7 +119,7 @@ class VirtualSite:
 
     def join(self, name: str, tier: Tier) -> bool:
         """Whether the controller has admitted the machine."""
-        token = decode_token(new_token(self.folder, tier, 60.0)[0]).key
+        token = decode_token(issue_token(self.folder, tier, 60.0)[0]).key
         key = OwnKey(self.draw.randbytes(32))
         if not self.admits(token):
             return False

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.cost.speeds import TierSpeed, at_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.generalist import generalist_for, within_profile
+from drlctl.policy.generalist import pack_generalist, restrict_to_profile
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.profiling.profile import Cores
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from tests.conftest import built_model
 from tests.drlctl.bundles import generalist_bundle
 
@@ -44,22 +44,22 @@ def test_a_lossy_codec_never_counts_as_harmless(digits_model: Path, bundle: Bund
 def test_without_accuracies_only_the_full_model_answers(digits_model: Path) -> None:
     manifest = load_manifest(digits_model)
     unknown = replace(manifest, variants={name: replace(info, accuracy={}) for name, info in manifest.variants.items()})
-    model = generalist_for(manifest_profile(unknown)).manifest.cost_model
+    model = pack_generalist(build_manifest_profile(unknown)).manifest.cost_model
     assert {(each.variant, each.exit) for each in model.decisions} == {("fp32", len(manifest.exit_ends) - 1)}
 
 
 def test_a_fitted_cost_model_has_the_times_of_a_profile_at_these_speeds(digits_model: Path) -> None:
     """The edge has a GPU, which computes fp32 twenty times as fast, int8 no faster, and decodes no file."""
-    profile = manifest_profile(load_manifest(digits_model))
+    profile = build_manifest_profile(load_manifest(digits_model))
     assert profile.files is not None
     profile = replace(profile, files=replace(profile.files, decode_s=dict.fromkeys(profile.files.decode_s, (1e-3, 1e-8))))
-    scenario = within_profile(load_scenario("local"), profile)
+    scenario = restrict_to_profile(load_scenario("local"), profile)
     gpu = TierSpeed(Speed((("fp32", 0.05), ("int8", 1.0)), decoding=2.0, speedup=3.0), num_cores=2)
-    detour = at_speeds(build_cost_model(profile, scenario), {"edge": TierSpeed(Speed((("fp32", 7.0),), 9.0))})
-    fitted = at_speeds(detour, {"edge": gpu})
-    variants = {name: info.slowed({"edge": gpu.speed.of(name)}) for name, info in profile.variants.items()}
+    detour = fit_to_speeds(build_cost_model(profile, scenario), {"edge": TierSpeed(Speed((("fp32", 7.0),), 9.0))})
+    fitted = fit_to_speeds(detour, {"edge": gpu})
+    variants = {name: info.scale_times({"edge": gpu.speed.get_slowdown(name)}) for name, info in profile.variants.items()}
     assert profile.files is not None
-    expected = build_cost_model(replace(profile, variants=variants, files=profile.files.slowed({"edge": 2.0})), scenario)
+    expected = build_cost_model(replace(profile, variants=variants, files=profile.files.scale_times({"edge": 2.0})), scenario)
     assert fitted.edge_s == pytest.approx(expected.edge_s)
     assert (fitted.device_s, fitted.cloud_s) == (expected.device_s, expected.cloud_s)
     assert fitted.cores("edge") == Cores(2, 2.0)

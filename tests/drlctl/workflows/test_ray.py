@@ -11,7 +11,7 @@ import pytest
 
 from drlctl.agents.training.configs import PPOConfig
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
-from drlctl.envs.scenario import with_settings
+from drlctl.envs.scenario import override_settings
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.training.policy_training import Trained, Training, train_part
@@ -50,7 +50,7 @@ def test_a_training_survives_the_loss_of_its_host(tmp_path: Path) -> None:
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
     other = cluster.add_node(num_cpus=1)
     common = Training(
-        scenario=with_settings(scenario, ["training.num_envs=16"]),
+        scenario=override_settings(scenario, ["training.num_envs=16"]),
         profile=make_profile(scenario),
         timesteps=512,
         config=PPOConfig(n_steps=8, n_epochs=1),

@@ -26,7 +26,7 @@ def square(part: Part, progress: Progress) -> int:
 @pytest.mark.parametrize("num_processes", [1, 2])
 def test_parts_run_in_order_or_in_processes(num_processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the same results, files and progress, and with the error of a part."""
-    monkeypatch.setattr("drlctl.workflows.spread.usable_processors", lambda: num_processes)
+    monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: num_processes)
     parts = [Part(f"part {number}", number, tmp_path / str(number)) for number in range(3)]
     seen: list[tuple[str, float]] = []
     done = spread(square, parts, progress=lambda step, share: seen.append((step, share)))

@@ -9,20 +9,20 @@ import pytest
 from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
-    _chosen,
-    always_included,
+    _choose_decisions,
     build_catalogue,
     build_catalogue_costs,
-    catalogue_for_any_machines,
-    decisions_digest,
+    build_general_catalogue,
+    hash_decisions,
+    list_always_included,
     sample_prices,
     sample_states,
 )
-from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.make import resolve, shipped_profile, shipped_profiles
+from drlctl.envs.make import list_shipped_profiles, load_shipped_profile, resolve
 from drlctl.envs.objective import TERMS, Objective, Term
-from drlctl.envs.scenario import load_scenario, shipped_scenarios
+from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
@@ -97,7 +97,7 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     """Lazy greedy selection chooses the same members as evaluating all gains in every step."""
     model = build_cost_model(make_profile(), make_fixed_scenario(), MODEL.decisions[:67])
     lazy = {model.find(decision) for decision in build_catalogue(model, limit=9, samples=600).decisions}
-    chosen = always_included(model)
+    chosen = list_always_included(model)
     relative = np.stack([brute_force_regret(model, (decision,), 600, 0, priced=True) for decision in model.decisions], axis=1)
     while len(chosen) < 9:
         best = relative[:, chosen].min(axis=1)
@@ -111,20 +111,20 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
 @pytest.mark.slow
 def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> None:
     """The same arguments give the same catalogue and digest."""
-    _chosen.cache_clear()
+    _choose_decisions.cache_clear()
     again = build_catalogue(MODEL)
     assert again == catalogue
-    assert decisions_digest(again.decisions) == decisions_digest(catalogue.decisions)
+    assert hash_decisions(again.decisions) == hash_decisions(catalogue.decisions)
     indices = [MODEL.find(decision) for decision in catalogue.decisions]
     assert indices == sorted(indices)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in shipped_scenarios() if load_scenario(name).model in shipped_profiles()])
+@pytest.mark.parametrize("name", [name for name in list_shipped_scenarios() if load_scenario(name).model in list_shipped_profiles()])
 def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
     scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has no training job
-    profile = shipped_profile(scenario.model)
+    profile = load_shipped_profile(scenario.model)
     validation, test = (build_catalogue_costs(scenario, profile, split) for split in ("validation", "test"))
     assert test.decisions == validation.decisions
     assert test == build_cost_model(profile, scenario, validation.decisions, "test") != validation
@@ -134,10 +134,10 @@ def test_digest_is_of_the_decisions_and_their_order(catalogue: CostModel) -> Non
     """The digest depends on the members and their order, and stays the same across versions."""
     decisions = catalogue.decisions
     copy = msgspec.json.decode(msgspec.json.encode(catalogue), type=CostModel)
-    assert decisions_digest(copy.decisions) == decisions_digest(catalogue.decisions) == decisions_digest(list(decisions))
-    assert decisions_digest(decisions[::-1]) != decisions_digest(catalogue.decisions) != decisions_digest(decisions[:-1])
+    assert hash_decisions(copy.decisions) == hash_decisions(catalogue.decisions) == hash_decisions(list(decisions))
+    assert hash_decisions(decisions[::-1]) != hash_decisions(catalogue.decisions) != hash_decisions(decisions[:-1])
     known = (Decision(model="m", variant="fp32", cuts=(0, 2), exit=0),)
-    assert decisions_digest(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
+    assert hash_decisions(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
 
 
 def test_sampled_states_are_plausible() -> None:
@@ -191,7 +191,7 @@ def test_a_cost_model_without_the_usual_members_has_a_catalogue() -> None:
 def test_thousands_of_decisions_are_few_enough() -> None:
     """For 1,892 decisions of a deep model, 64 members have a mean regret of at most 0.5 %."""
     profile = make_deep_profile(42)
-    assert len(valid_decisions(profile)) == 1892
+    assert len(list_valid_decisions(profile)) == 1892
     model = build_cost_model(profile, make_fixed_scenario())
     catalogue = build_catalogue(model, samples=2000)
     assert len(catalogue.decisions) <= MAX_DECISIONS
@@ -205,5 +205,5 @@ def test_exact_decisions_keep_places_beside_lossy_ones_that_seem_free() -> None:
     every = build_cost_model(profile, scenario)
     every = msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths)
     exact = {index: one for index, one in enumerate(every.decisions) if not find_techniques(profile, one)}
-    plain, shared = (set(catalogue_for_any_machines(every, subsets, 10).decisions) for subsets in ([], [list(exact)]))
+    plain, shared = (set(build_general_catalogue(every, subsets, 10).decisions) for subsets in ([], [list(exact)]))
     assert len(plain & set(exact.values())) < len(shared & set(exact.values())) < len(shared) <= 64

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.catalogue import build_catalogue
-from drlctl.envs.cost.exit_paths import FACTS, exit_paths_of, right_answers
-from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
+from drlctl.envs.cost.exit_paths import FACTS, find_right_answers, list_exit_paths
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
@@ -46,15 +46,15 @@ def test_shares_are_fractions_of_the_examples(scenario: Scenario) -> None:
     """An exit path's share is the fraction of examples that take it."""
     profile = make_rich_profile(scenario)
     digits = profile.variants["fp32"].exit_taken["test"]
-    shares = [exit_path.share for exit_path in exit_paths_of(profile, decision(2, 5), "test")]
+    shares = [exit_path.share for exit_path in list_exit_paths(profile, decision(2, 5), "test")]
     assert shares == pytest.approx([digits.count(exit) / NUM_EXAMPLES for exit in "012"])
-    shares = [exit_path.share for exit_path in exit_paths_of(profile, decision(2, 5, exit=1), "test")]
+    shares = [exit_path.share for exit_path in list_exit_paths(profile, decision(2, 5, exit=1), "test")]
     assert shares == pytest.approx([digits.count("0") / NUM_EXAMPLES, 1 - digits.count("0") / NUM_EXAMPLES])
 
 
 def test_an_exit_path_uses_only_stages_before_its_exit(scenario: Scenario) -> None:
     """An exit path uses only the stages and links before its exit."""
-    first, second, third = exit_paths_of(make_rich_profile(scenario), decision(4, 5), "test")
+    first, second, third = list_exit_paths(make_rich_profile(scenario), decision(4, 5), "test")
     assert first.device_s == pytest.approx(sum(DEVICE_STAGE_S[:3]) + HEAD_S)
     assert (first.edge_s, first.cloud_s, first.uplink_bytes, first.wan_bytes, first.leakage) == (0, 0, 0, 0, 0)
     assert second.device_s == pytest.approx(sum(DEVICE_STAGE_S[:4]) + HEAD_S)
@@ -69,27 +69,27 @@ def test_a_codec_takes_time_where_it_is_used_and_saves_bytes(scenario: Scenario)
     """Device and edge encode, edge and cloud decode, and an edge that only relays does neither."""
     profile = make_rich_profile(scenario)
     codec = profile.variants["fp32"].codecs["int8+zstd"]
-    (plain,) = exit_paths_of(profile, decision(2, 5, early_exit=False), "test")
-    (coded,) = exit_paths_of(profile, decision(2, 5, codec="int8+zstd", early_exit=False), "test")
+    (plain,) = list_exit_paths(profile, decision(2, 5, early_exit=False), "test")
+    (coded,) = list_exit_paths(profile, decision(2, 5, codec="int8+zstd", early_exit=False), "test")
     assert coded.device_s - plain.device_s == pytest.approx(codec.encode_s["device"][2])
     assert coded.edge_s - plain.edge_s == pytest.approx(codec.decode_s["edge"][2] + codec.encode_s["edge"][5])
     assert coded.cloud_s - plain.cloud_s == pytest.approx(codec.decode_s["cloud"][5])
     assert (coded.uplink_bytes, coded.wan_bytes) == (codec.cut_bytes[2], codec.cut_bytes[5])
     assert coded.expected_error > plain.expected_error
-    (relayed,) = exit_paths_of(profile, decision(3, 3, codec="int8+zstd", early_exit=False), "test")
+    (relayed,) = list_exit_paths(profile, decision(3, 3, codec="int8+zstd", early_exit=False), "test")
     assert relayed.edge_s == 0
     assert relayed.uplink_bytes == relayed.wan_bytes == codec.cut_bytes[3]
-    (home,) = exit_paths_of(profile, decision(7, 7, codec="int8+zstd", early_exit=False), "test")
+    (home,) = list_exit_paths(profile, decision(7, 7, codec="int8+zstd", early_exit=False), "test")
     assert home.device_s == pytest.approx(sum(DEVICE_STAGE_S) + HEAD_S)
 
 
 def test_a_lossless_codec_keeps_answers(scenario: Scenario) -> None:
     """A codec changes answers only if it is lossy and the activations cross a link."""
     profile = make_rich_profile(scenario)
-    plain = right_answers(profile, decision(2, 5), 2, "test")
-    assert (right_answers(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain).all()
-    assert not (right_answers(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain).all()
-    assert (right_answers(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
+    plain = find_right_answers(profile, decision(2, 5), 2, "test")
+    assert (find_right_answers(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain).all()
+    assert not (find_right_answers(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain).all()
+    assert (find_right_answers(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_restricting_keeps_exit_paths_together(model: CostModel) -> None:
 
 def test_every_technique_is_enumerated_once(model: CostModel, scenario: Scenario) -> None:
     """Decisions are unique, with a codec only if a link is used, and early exit only if there is an earlier exit."""
-    decisions = valid_decisions(make_rich_profile(scenario), TECHNIQUES)
+    decisions = list_valid_decisions(make_rich_profile(scenario), TECHNIQUES)
     assert len(set(decisions)) == len(decisions) == model.num_decisions
     assert all(one.codec == "identity" or one.cuts[0] < model.exit_ends[one.exit] for one in decisions)
     assert all(one.exit > 0 for one in decisions if one.early_exit)

@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.envs.cost.exit_paths import FACTS
-from drlctl.envs.cost.model import CostModel, build_cost_model, valid_decisions
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
@@ -36,7 +36,7 @@ def decision(p: int, q: int, exit: int = 2, variant: str = "fp32", model: str = 
 
 def test_valid_decisions_are_all_pairs_of_cuts(profile: Profile) -> None:
     """Exits after 3, 5 and 7 stages have 10 + 21 + 36 pairs of cuts in each of two variants."""
-    decisions = valid_decisions(profile)
+    decisions = list_valid_decisions(profile)
     assert len(decisions) == len(set(decisions)) == 2 * (10 + 21 + 36)
     assert all(0 <= d.cuts[0] <= d.cuts[1] <= profile.end(d) for d in decisions)
 

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import Objective, cost_terms
+from drlctl.envs.objective import Objective, compute_cost_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
-from drlctl.runtime.energy.model import RadioPower, RadioStates, request_energy_joules
+from drlctl.runtime.energy.model import RadioPower, RadioStates, estimate_request_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Cores, Overheads, Profile
-from drlctl.runtime.routes import finish_s, leg_of
+from drlctl.runtime.routes import estimate_finish_s, make_leg
 from tests.envs.observations import to_observation
 from tests.envs.profiles import (
     HEADER_BYTES,
@@ -126,10 +126,10 @@ def test_pixels_are_sent_with_their_own_size_and_not_decoded() -> None:
         for kind in ("file_bytes", "tensor_bytes")
     )
     decode_s = 0.002 + 150_000 * 1e-7
-    on_device, on_edge = (model.find(decision) for decision in FILES.on_each_tier("fp32")[:2])
+    on_device, on_edge = (model.find(decision) for decision in FILES.list_tier_decisions("fp32")[:2])
     assert pixels.sending_s[on_edge] == file.sending_s[on_edge] == pytest.approx((150_000 + 160) / 1e6)
     assert (file.latency_s - pixels.latency_s)[[on_device, on_edge]] == pytest.approx([decode_s, decode_s / 6])
-    joules = model.compute_power.above_idle_joules(decode_s)
+    joules = model.compute_power.compute_above_idle_joules(decode_s)
     assert (file.cost - pixels.cost)[on_device] == pytest.approx(4 * decode_s + 0.2 * joules)
     device_s, edge_s, sending_s = ALL_DEVICE_S + HEAD_S, (ALL_DEVICE_S + HEAD_S) / 6, pixels.sending_s[on_edge]
     assert pixels.imposed_s[[on_device, on_edge]] == pytest.approx([15 * device_s**2 / 2, 15 * (sending_s**2 + edge_s**2) / 2])
@@ -335,7 +335,9 @@ def test_costs_are_the_rewards_terms() -> None:
     memory = tuple(make_profile().memory_bytes.values())
     for index, decision in enumerate(model.decisions):
         latency_s, sending_s = float(prediction.latency_s[index]), float(prediction.sending_s[index])
-        joules = request_energy_joules(model.compute_power, model.radio_power, model.device_s[index], model.uplink_bytes[index], sending_s)
+        joules = estimate_request_joules(
+            model.compute_power, model.radio_power, model.device_s[index], model.uplink_bytes[index], sending_s
+        )
         outcome = Outcome(
             request_id=1,
             status="ok",
@@ -347,7 +349,7 @@ def test_costs_are_the_rewards_terms() -> None:
             leakage=model.leakage[index],
             memory_bytes=(memory[0], memory[1], memory[2]),
         )
-        expected = sum(cost_terms(objective, outcome).values()) + 1.3 * model.expected_error[index]
+        expected = sum(compute_cost_terms(objective, outcome).values()) + 1.3 * model.expected_error[index]
         assert prediction.cost[index] == pytest.approx(expected)
 
 
@@ -458,29 +460,29 @@ def test_other_machines_are_predicted_like_a_cost_model_of_theirs(files: bool) -
     raw = sample_states(model, 40, np.random.default_rng(1))
     raw.contention = np.full((5, 40), 0.7)
     predictor = Predictor(model)
-    usual = predictor.cost_with_queues(predictor.run(raw))
-    expected = Predictor(theirs).cost_with_queues(Predictor(theirs).run(raw))
+    usual = predictor.compute_queue_cost(predictor.run(raw))
+    expected = Predictor(theirs).compute_queue_cost(Predictor(theirs).run(raw))
     raw.machines = np.tile([[0.4], [1.7], [3], [2]], 40)
-    np.testing.assert_allclose(predictor.cost_with_queues(predictor.run(raw)), expected)
+    np.testing.assert_allclose(predictor.compute_queue_cost(predictor.run(raw)), expected)
     raw.machines = None
-    np.testing.assert_array_equal(predictor.cost_with_queues(predictor.run(raw)), usual)
+    np.testing.assert_array_equal(predictor.compute_queue_cost(predictor.run(raw)), usual)
 
 
 def test_it_equals_the_time_of_a_route() -> None:
-    """Rules that choose a route use `finish_s`, which knows no overheads."""
+    """Rules that choose a route use `estimate_finish_s`, which knows no overheads."""
     model = msgspec.structs.replace(MODEL, overheads=Overheads(base_s=0.0, uplink_s=0.0, wan_s=0.0), result_bytes=0.0)
     raw = sample_states(model, 20, np.random.default_rng(2))
     raw.machines = np.tile([[1.5], [1], [0], [0]], 20)
     predicted = Predictor(model).predict(raw).latency_s
     for state in range(20):
         seen = to_observation(raw, state, request_id=0, model=model.model, at_s=0.0)
-        edge, cloud = leg_of(seen.links[0], seen.nodes[1].backlog_s, 1.5), leg_of(seen.links[1], seen.nodes[2].backlog_s, 1.0)
+        edge, cloud = make_leg(seen.links[0], seen.nodes[1].backlog_s, 1.5), make_leg(seen.links[1], seen.nodes[2].backlog_s, 1.0)
         for path in range(model.num_decisions):
             at_s = seen.nodes[0].backlog_s + model.device_s[path] if model.device_s[path] else 0.0
             back_s = 0.0
             for leg, sent, work in ((edge, model.uplink_bytes, model.edge_s), (cloud, model.wan_bytes, model.cloud_s)):
                 if sent[path]:
-                    at_s = finish_s(leg, at_s, sent[path], work[path])
+                    at_s = estimate_finish_s(leg, at_s, sent[path], work[path])
                     back_s += leg.delay_s
             assert at_s + back_s == pytest.approx(predicted[state, path])
 
@@ -496,7 +498,7 @@ def test_the_untuned_price_of_an_overloaded_device_falls(load: float, charged: f
     for model in (msgspec.structs.replace(MODEL, relieves_overload=True), MODEL):
         predictor = Predictor(model)
         timeline = predictor.run(raw)
-        prices.append(predictor.cost_with_queues(timeline)[fastest, 0] - timeline.cost[fastest, 0])
+        prices.append(predictor.compute_queue_cost(timeline)[fastest, 0] - timeline.cost[fastest, 0])
     assert prices[0] == pytest.approx(charged * prices[1])
 
 

@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.agents.heuristics.bandwidth_threshold import idle_states
+from drlctl.agents.heuristics.bandwidth_threshold import make_idle_states
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Techniques
-from drlctl.experiments.studies.techniques.trials import all_techniques, technique_names
+from drlctl.experiments.studies.techniques.trials import list_technique_names, make_all_techniques
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import read_bits
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_task_profile
@@ -44,20 +44,20 @@ def test_an_unsure_cascade_sends_the_file_which_the_server_decodes_again() -> No
 
 def test_a_late_cascade_has_the_errors_of_the_small_model_unless_the_device_is_late_too() -> None:
     small, large = (read_bits(bits) for bits in PROFILE.variants["fp32"].correct["validation"])
-    is_sure = PROFILE.exits_taken("fp32", "validation") == 0
+    is_sure = PROFILE.read_exits_taken("fp32", "validation") == 0
     cascade = every_decision().restrict([CASCADE])
-    raw = idle_states(cascade, np.array([1e7, 1e3, 1e3]))
+    raw = make_idle_states(cascade, np.array([1e7, 1e3, 1e3]))
     raw.device_backlog_s = np.array([0.0, 0.0, 1.0])
     predictor = Predictor(cascade)
-    expected = predictor.quantities(predictor.run_exit_paths(raw))
+    expected = predictor.compute_quantities(predictor.run_exit_paths(raw))
     assert (cascade.mixture @ expected.miss)[0] == pytest.approx([0, 0, 1])
     assert (cascade.mixture @ expected.error)[0] == pytest.approx([1 - np.where(is_sure, small, large).mean(), 1 - small.mean(), 1])
 
 
 def test_the_study_of_techniques_has_the_small_model_and_the_cascade() -> None:
     decisions = every_decision()
-    techniques = {technique.name: technique for technique in all_techniques(SCENARIO, decisions)}
-    assert tuple(techniques) == technique_names(["fp32"], ["identity", "fp16"], is_task=True)
+    techniques = {technique.name: technique for technique in make_all_techniques(SCENARIO, decisions)}
+    assert tuple(techniques) == list_technique_names(["fp32"], ["identity", "fp16"], is_task=True)
     assert techniques["cascade"].on.decision == CASCADE
     assert all(trial.decision in decisions for technique in techniques.values() for trial in (technique.off, technique.on))
 

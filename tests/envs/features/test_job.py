@@ -6,11 +6,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import build_cost_model, valid_decisions
+from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import Encoder, schema_of, state_fields
+from drlctl.envs.features.encoder import Encoder, get_schema, list_state_fields
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, TAU_PRIOR_INDEX
-from drlctl.envs.observation_batch import JOB_ROWS, RawState, job_column
+from drlctl.envs.observation_batch import JOB_ROWS, RawState, make_job_column
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import JobView
 from tests.envs.busy import busy_scenario
@@ -28,26 +28,26 @@ def encoder(traits: JobTraits | None = TRAITS) -> Encoder:
     """An encoder for a few decisions."""
     scenario = busy_scenario()
     profile = make_profile(scenario)
-    return Encoder(msgspec.structs.replace(build_cost_model(profile, scenario, valid_decisions(profile)[:5]), job=traits))
+    return Encoder(msgspec.structs.replace(build_cost_model(profile, scenario, list_valid_decisions(profile)[:5]), job=traits))
 
 
 def idle(*views: JobView) -> RawState:
     """States of an idle system, one for each view of the job."""
     raw = RawState.empty(len(views) or 1)
     raw.deadline_s, raw.uplink_rate_bytes_per_s, raw.wan_rate_bytes_per_s = 0.3, 1e6, 1e6
-    raw.job = np.concatenate([job_column(view) for view in views], axis=1) if views else None
+    raw.job = np.concatenate([make_job_column(view) for view in views], axis=1) if views else None
     return raw
 
 
 def test_a_view_comes_back_from_its_column() -> None:
     """A view of the job survives the conversion to an array and back."""
     assert set(JOB_ROWS) == set(JobView.__struct_fields__)
-    assert job_view(job_column(VIEW), 0) == VIEW
+    assert job_view(make_job_column(VIEW), 0) == VIEW
     observed = to_observation(idle(VIEW), 0, request_id=1, model="m", at_s=0.0)
     assert observed.job == VIEW
     restored = RawState.from_observation(observed).job
     assert restored is not None
-    np.testing.assert_array_equal(restored, job_column(VIEW))
+    np.testing.assert_array_equal(restored, make_job_column(VIEW))
 
 
 def test_features_are_those_of_their_table_by_hand() -> None:
@@ -89,8 +89,8 @@ def test_a_tau_is_chosen_where_one_is_due_and_nowhere_else() -> None:
     assert unseen.tolist() == [[False, True, False]]
     without, with_job = encoder(None), encoder()
     assert without.encode(idle()).taus is None
-    assert schema_of(without.cost_model) != schema_of(with_job.cost_model)
-    assert len(state_fields(with_job.cost_model)) - len(state_fields(without.cost_model)) == len(JOB_FIELDS)
+    assert get_schema(without.cost_model) != get_schema(with_job.cost_model)
+    assert len(list_state_fields(with_job.cost_model)) - len(list_state_fields(without.cost_model)) == len(JOB_FIELDS)
     np.testing.assert_array_equal(without.encode(idle()).state, with_job.encode(idle(VIEW)).state[:, : -len(JOB_FIELDS)])
 
 

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import Encoder, schema_of
-from drlctl.envs.observation_batch import RAW_FIELDS, RawState, job_column
+from drlctl.envs.features.encoder import Encoder, get_schema
+from drlctl.envs.observation_batch import RAW_FIELDS, RawState, make_job_column
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from tests.envs.features.test_job import TRAITS, VIEW
 from tests.envs.profiles import make_fixed_scenario, make_profile
@@ -36,13 +36,13 @@ def states(cost_model: CostModel) -> RawState:
         scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
         setattr(raw, name, np.arange(NUM_STATES) % (3 + row % 2) > 0 if "reachable" in name else scale * spread(NUM_STATES, row))
     if cost_model.job is not None:
-        raw.job = np.tile(job_column(VIEW), NUM_STATES)
+        raw.job = np.tile(make_job_column(VIEW), NUM_STATES)
     return raw
 
 
-@pytest.mark.parametrize("cost_model", [PLAIN, replace(PLAIN, job=TRAITS)], ids=schema_of)
+@pytest.mark.parametrize("cost_model", [PLAIN, replace(PLAIN, job=TRAITS)], ids=get_schema)
 def test_features_keep_their_values(cost_model: CostModel) -> None:
     """Saved policies depend on them."""
     features = Encoder(replace(cost_model, radio_power=RADIO)).encode(states(cost_model)).as_dict()
     sums = [float(array.ravel() @ spread(array.size, 0)) for array in features.values()]
-    assert sums == pytest.approx(RECORDED[schema_of(cost_model)], rel=1e-5)
+    assert sums == pytest.approx(RECORDED[get_schema(cost_model)], rel=1e-5)

@@ -50,12 +50,12 @@ class Play:
     def _send(self, at_s: float) -> None:
         self.episode.resume(at_s)
         while (due := self.episode.take_request(at_s)) is not None:
-            wire_id = self.episode.wire_id(due.number)
+            wire_id = self.episode.make_wire_id(due.number)
             assert wire_id not in self._sent_ids
             self._sent_ids.add(wire_id)
             self._running[wire_id] = (at_s + WORK_S, "agent") if due.decision else (at_s + BUDGET_S + WORK_S, "fallback")
             if due.decision is None:
-                self.episode.observed(make_observation(request_id=wire_id), at_s)
+                self.episode.add_observation(make_observation(request_id=wire_id), at_s)
 
     def _decide(self, at_s: float) -> None:
         decided = self.episode.decide(DECISION, at_s)
@@ -65,9 +65,9 @@ class Play:
     def _end(self, at_s: float) -> None:
         for wire_id in [wire_id for wire_id, (ends_at_s, _) in self._running.items() if ends_at_s <= at_s]:
             _, decider = self._running.pop(wire_id)
-            if (index := self.episode.ended(wire_id, at_s)) is not None:
+            if (index := self.episode.end_request(wire_id, at_s)) is not None:
                 self.deciders.append((index, decider))
-                self.latencies_s.append(at_s - self.episode.arrives_at_s(index))
+                self.latencies_s.append(at_s - self.episode.get_arrival_s(index))
 
 
 @given(st.lists(st.sampled_from([0.0, 0.01, 0.017, 0.03, 0.5]), min_size=8, max_size=8))
@@ -95,19 +95,19 @@ def test_a_workload_that_does_not_wait_leaves_requests_to_the_fallback() -> None
 def test_the_background_load_waits_too() -> None:
     """Nothing is due while the agent is away."""
     episode = LiveEpisode(SCENARIO, 1, 7, REQUESTS, waits=True)
-    first_s = episode.arrives_at_s(0)
+    first_s = episode.get_arrival_s(0)
     assert episode.take_request(first_s) is not None
-    episode.observed(make_observation(request_id=episode.wire_id(0)), first_s)
+    episode.add_observation(make_observation(request_id=episode.make_wire_id(0)), first_s)
     assert episode.ask(first_s) is not None
-    assert (episode.take_request(9.0), episode.take_background(9.0), episode.next_at_s()) == (None, None, math.inf)
+    assert (episode.take_request(9.0), episode.take_background(9.0), episode.find_next_at_s()) == (None, None, math.inf)
 
 
 @pytest.mark.parametrize("number", [0, (1 << EPISODE_BITS) - 1])
 def test_ids_on_the_wire_are_those_of_requests(number: int) -> None:
     """Request ids on the wire identify the episode and the request.  Those of background requests are no request's."""
     episode = LiveEpisode(SCENARIO, 1, number, REQUESTS)
-    request_id, background_id = episode.wire_id(7), BACKGROUND_ID | episode.wire_id(7)
+    request_id, background_id = episode.make_wire_id(7), BACKGROUND_ID | episode.make_wire_id(7)
     for wire_id in (request_id, background_id):
         Submit(request_id=wire_id, model="digits-cnn", deadline_s=1.0)
-    assert (episode.index_of(request_id), episode.index_of(background_id)) == (7, None)
-    assert LiveEpisode(SCENARIO, 1, number ^ 1, REQUESTS).index_of(request_id) is None
+    assert (episode.find_index(request_id), episode.find_index(background_id)) == (7, None)
+    assert LiveEpisode(SCENARIO, 1, number ^ 1, REQUESTS).find_index(request_id) is None

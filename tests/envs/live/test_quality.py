@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.envs.cost.exit_paths import right_answers
+from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Techniques, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -21,7 +21,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.profiling.reference import reference_profile
+from drlctl.runtime.profiling.reference import build_reference_profile
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
 pytestmark = pytest.mark.live
@@ -45,19 +45,19 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     options = msgspec.structs.replace(unlabelled_pictures(tmp_path / "pictures"), settings=Settings(answer="map"))
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
-    scenario = load_scenario("calm").of_model(manifest.model)
+    scenario = load_scenario("calm").replace_model(manifest.model)
     workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0)
     scenario = msgspec.structs.replace(
         scenario, workload=workload, goals=Goals(changed_answers=1), techniques=Techniques(codecs=("identity", CODEC))
     )
     with launch_nodes(scenario.topology, directory, allowance=scenario.allowance) as nodes:
-        profile = reference_profile(directory, (CODEC,), is_for_experiments=True)
+        profile = build_reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))
             for codec in ("identity", CODEC):
                 decision = Decision(model=manifest.model, variant="fp32", cuts=(1, manifest.num_stages), exit=0, codec=codec)
                 requests = draw_requests(workload, SEED, len(examples.labels))
-                expected = right_answers(profile, decision, 0, "test")[requests.example].astype(bool).tolist()
+                expected = find_right_answers(profile, decision, 0, "test")[requests.example].astype(bool).tolist()
                 assert [[outcome.correct for outcome in play(system, decision)] for system in systems] == [expected] * 2
     whole, sparse = (profile.variants["fp32"].correct["test"], profile.variants["fp32"].codecs[CODEC].correct["test"])
     assert set(whole[0]) == {"1"}

@@ -19,10 +19,10 @@ from gymnasium.utils.env_checker import check_env
 import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.live.system import LiveSystem, launch_live
-from drlctl.envs.make import make_live_devices, shipped_profile
+from drlctl.envs.make import load_shipped_profile, make_live_devices
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, calibration_scenario, fit_overheads, residuals
+from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, compute_residuals, fit_overheads, make_calibration_scenario
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, Outcome
@@ -69,7 +69,7 @@ def test_a_dead_device_truncates_the_episode(digits_model: Path) -> None:
 @pytest.fixture(scope="module")
 def live(digits_model: Path) -> Iterator[LiveSystem]:
     """A live system without a running episode."""
-    with launch_live(short(20), profile=shipped_profile("digits-cnn")) as live:
+    with launch_live(short(20), profile=load_shipped_profile("digits-cnn")) as live:
         yield live
 
 
@@ -115,7 +115,7 @@ def test_live_play_brings_repeated_and_varied_pictures(digits_model: Path) -> No
         inputs = InputsConfig(frames_per_picture=1e9, perturbation=perturbation)
         workload = msgspec.structs.replace(scenario.workload, inputs=inputs, rate_per_s=5.0, burst_rate_per_s=5.0, num_requests=8)
         varied = msgspec.structs.replace(scenario, topology=topology, workload=workload)
-        with launch_live(varied, profile=shipped_profile("digits-cnn")) as live:
+        with launch_live(varied, profile=load_shipped_profile("digits-cnn")) as live:
             step = live.reset(3)
             outcomes = list(step.outcomes)
             while step.observation is not None:
@@ -132,8 +132,8 @@ def test_calibration_plays_real_requests_and_fits_overheads_to_them(digits_model
     """Calibration runs live requests and fits overheads of at least 0 to them."""
     scenario = load_scenario("congested")
     scenario = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, max_repeats=0))
-    with launch_live(calibration_scenario(scenario)) as live:
-        profile, left = calibrate(shipped_profile("digits-cnn"), scenario, live)
+    with launch_live(make_calibration_scenario(scenario)) as live:
+        profile, left = calibrate(load_shipped_profile("digits-cnn"), scenario, live)
     assert 0 < left.num_requests <= NUM_REQUESTS
     found = profile.overheads
     assert min(found.base_s, found.uplink_s, found.wan_s) >= 0
@@ -156,7 +156,7 @@ def test_overheads_are_medians_of_what_the_simulator_does_not_explain() -> None:
             live[request_id] = ended(request_id, 0.1 + gap_s, hops)
     overheads = fit_overheads(live, simulated)
     assert (overheads.base_s, overheads.uplink_s, overheads.wan_s) == pytest.approx((0.002, 0.003, 0.004))
-    after = residuals(live, {key: ended(key, 0.1 + (0.002, 0.005, 0.009)[key // 10], key // 10) for key in live})
+    after = compute_residuals(live, {key: ended(key, 0.1 + (0.002, 0.005, 0.009)[key // 10], key // 10) for key in live})
     assert after.median_abs_s == pytest.approx(0.0, abs=1e-12)
 
 

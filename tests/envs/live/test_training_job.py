@@ -15,7 +15,7 @@ from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.live.training_job import LiveJob
-from drlctl.envs.make import build_catalogue_costs, shipped_profile
+from drlctl.envs.make import build_catalogue_costs, load_shipped_profile
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -53,7 +53,7 @@ def brief() -> Scenario:
 
 def known() -> Profile:
     """A profile with this job's rounds."""
-    return msgspec.structs.replace(shipped_profile("digits-cnn"), job=measured(BESIDE, FIT))
+    return msgspec.structs.replace(load_shipped_profile("digits-cnn"), job=measured(BESIDE, FIT))
 
 
 @pytest.fixture(scope="module")

@@ -5,15 +5,15 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from drlctl.envs.cost.speeds import TierSpeed, profile_at_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import load_scenario
-from drlctl.envs.simulation.calibration import NUM_ATTEMPTS, Residuals, calibrate, calibration_scenario
+from drlctl.envs.simulation.calibration import NUM_ATTEMPTS, Residuals, calibrate, make_calibration_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Overheads
-from drlctl.runtime.profiling.reference import manifest_profile
+from drlctl.runtime.profiling.reference import build_manifest_profile
 from tests.envs.profiles import make_profile, make_scenario
 from tests.runtime.protocol_helpers import tiny_manifest
 
@@ -24,7 +24,7 @@ class Host:
     """A system with given overheads for each episode; the last ones are repeated."""
 
     def __init__(self, *overheads: Overheads) -> None:
-        light, profile = calibration_scenario(make_scenario()), make_profile()
+        light, profile = make_calibration_scenario(make_scenario()), make_profile()
         self._systems = [EventSystem(light, msgspec.structs.replace(profile, overheads=each), split="test") for each in overheads]
         self.num_played = 0
 
@@ -50,13 +50,13 @@ def test_a_quiet_host_s_overheads_are_found_at_once() -> None:
     found, expected = (msgspec.structs.astuple(each) for each in (profile.overheads, QUIET))
     assert found == pytest.approx(expected, abs=1e-4)
     assert (host.num_played, residuals.median_abs_fraction < 0.01) == (1, True)
-    assert residuals.busy_notice() == []
+    assert residuals.describe_inaccuracy() == []
 
 
 def test_an_inaccurate_simulator_has_a_notice() -> None:
     """Above 5 %, the notice has the error."""
     residuals = Residuals(num_requests=72, median_abs_s=0.01, median_abs_fraction=0.083)
-    assert "off by 8.3%" in residuals.busy_notice()[0]
+    assert "off by 8.3%" in residuals.describe_inaccuracy()[0]
 
 
 @pytest.mark.slow
@@ -92,16 +92,16 @@ def test_calibration_has_no_privacy_limit() -> None:
     """With one, no request would cross a link."""
     scenario = make_scenario()
     private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
-    assert calibration_scenario(private) == calibration_scenario(scenario)
+    assert make_calibration_scenario(private) == make_calibration_scenario(scenario)
 
 
 @pytest.mark.slow
 def test_a_machine_that_is_slower_than_it_reports_is_no_overhead() -> None:
-    reported = manifest_profile(tiny_manifest())
+    reported = build_manifest_profile(tiny_manifest())
     reported = msgspec.structs.replace(reported, variants=dict.fromkeys(("fp32", "int8"), reported.variants["fp32"]))
-    scenario = load_scenario("local").of_model(reported.model)
-    true = profile_at_speeds(reported, {"edge": TierSpeed(Speed((("fp32", 1.1), ("int8", 1.4))))})
-    profile, residuals = calibrate(reported, scenario, EventSystem(calibration_scenario(scenario, reported), true, split="test"))
+    scenario = load_scenario("local").replace_model(reported.model)
+    true = fit_profile_to_speeds(reported, {"edge": TierSpeed(Speed((("fp32", 1.1), ("int8", 1.4))))})
+    profile, residuals = calibrate(reported, scenario, EventSystem(make_calibration_scenario(scenario, reported), true, split="test"))
     for name, info in true.variants.items():
         assert profile.variants[name].stage_s["edge"] == pytest.approx(info.stage_s["edge"])
     found_s, true_s = (2 * each.uplink.delay_s + each.overheads.uplink_s for each in (profile, true))

@@ -10,7 +10,7 @@ import pytest
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import make_sim
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import simulator_class
+from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -35,7 +35,7 @@ def with_edge(**changes: Any) -> Scenario:
 
 def test_the_compiled_simulator_is_preferred() -> None:
     """The compiled simulator is used for scenarios that it models."""
-    assert simulator_class(busy_scenario()) is VectorSim
+    assert choose_simulator(busy_scenario()) is VectorSim
 
 
 @pytest.mark.slow
@@ -45,7 +45,7 @@ def test_the_compiled_simulator_is_preferred() -> None:
 def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     """Other scenarios use the event-driven simulator, also in the registered environments."""
     scenario = with_edge(**edge)
-    assert simulator_class(scenario) is EventSim
+    assert choose_simulator(scenario) is EventSim
     env = make_sim(scenario, make_profile())
     _, info = env.reset(seed=1)
     assert info["request_id"] == 0
@@ -62,7 +62,7 @@ def test_radio_states_do_not_need_events() -> None:
     """Radio states alone do not need the event-driven simulator."""
     scenario = busy_scenario(20)
     topology = msgspec.structs.replace(scenario.topology, radio_power=RADIOS["lte"], radio=msgspec.UNSET)
-    assert simulator_class(msgspec.structs.replace(scenario, topology=topology)) is VectorSim
+    assert choose_simulator(msgspec.structs.replace(scenario, topology=topology)) is VectorSim
 
 
 @pytest.mark.slow

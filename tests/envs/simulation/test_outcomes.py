@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.objective import Objective, cost_terms, used_memory_bytes
+from drlctl.envs.objective import Objective, compute_cost_terms, sum_used_memory_bytes
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -129,22 +129,22 @@ def test_a_device_that_only_encodes_is_used() -> None:
         assert min(parts(times)) >= 0
         assert times.compute_s[0] == pytest.approx(0.0, abs=1e-12)
         assert times.codec_s == pytest.approx((codec.encode_s["device"][0], codec.decode_s["edge"][0], 0.0), abs=1e-9)
-        assert cost_terms(scenario.objective, outcome)["memory"] == pytest.approx(1e-9 * system.cost_model.memory_bytes[exit_path])
+        assert compute_cost_terms(scenario.objective, outcome)["memory"] == pytest.approx(1e-9 * system.cost_model.memory_bytes[exit_path])
 
 
 @pytest.mark.parametrize(("latency_s", "miss"), [(0.2, 0.0), (0.2 + 1e-12, 0.0), (0.2005, 1.0)])
 def test_an_answer_that_comes_late_is_a_miss(latency_s: float, miss: float) -> None:
     """A late answer counts as a missed deadline, not as an error."""
     outcome = Outcome(request_id=0, status="ok", latency_s=latency_s, deadline_s=0.2, correct=True)
-    terms = cost_terms(Objective(), outcome)
+    terms = compute_cost_terms(Objective(), outcome)
     assert (terms["miss"], terms["error"]) == (miss, 0.0)
 
 
 @pytest.mark.parametrize(("compute_s", "used_bytes"), [(3e-17, 0), (-2e-17, 0), (2e-9, 5), (0.1, 5)])
 def test_rounding_errors_do_not_charge_memory(compute_s: float, used_bytes: int) -> None:
     """A tier's memory is charged for any computing, encoding or decoding, but not for rounding errors."""
-    assert used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0))) == used_bytes
-    assert used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0), codec_s=(0.0, 0.001, 0.0))) == used_bytes + 7
+    assert sum_used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0))) == used_bytes
+    assert sum_used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0), codec_s=(0.0, 0.001, 0.0))) == used_bytes + 7
 
 
 @pytest.mark.slow

@@ -8,8 +8,14 @@ import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.scenario import Scenario, Techniques, load_scenario, shipped_scenarios
-from drlctl.envs.simulation.supported import event_driven_features, left_out_notice, not_modelled, not_trained_on, training_notice
+from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios, load_scenario
+from drlctl.envs.simulation.supported import (
+    describe_training_gaps,
+    describe_unmodelled,
+    list_event_driven_features,
+    list_training_gaps,
+    list_unmodelled,
+)
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
@@ -53,41 +59,41 @@ KNOWN: tuple[dict[str, Any], ...] = (
 def test_keys_that_need_events_are_named(changes: dict[str, Any], key: str) -> None:
     """The notice names the key that needs the event-driven simulator."""
     scenario = Scenario(name="any", **changes)
-    texts = event_driven_features(scenario)
+    texts = list_event_driven_features(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
-    assert not_trained_on(scenario) == ()
-    assert training_notice(scenario) == [f"training uses the slower event-driven simulator because of {texts[0]}"]
+    assert list_training_gaps(scenario) == ()
+    assert describe_training_gaps(scenario) == [f"training uses the slower event-driven simulator because of {texts[0]}"]
 
 
 @pytest.mark.parametrize(("changes", "key"), NOT_MODELLED)
 def test_keys_that_are_not_modelled_are_named(changes: dict[str, Any], key: str) -> None:
     """The notice names each key that neither simulator models."""
     scenario = Scenario(name="any", **changes)
-    texts = not_modelled(scenario)
+    texts = list_unmodelled(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
-    assert not_trained_on(scenario) == texts
-    assert training_notice(scenario)[-1] == left_out_notice(texts)[0] == f"not modelled by the simulator: {texts[0]}"
+    assert list_training_gaps(scenario) == texts
+    assert describe_training_gaps(scenario)[-1] == describe_unmodelled(texts)[0] == f"not modelled by the simulator: {texts[0]}"
 
 
 @pytest.mark.parametrize(("changes", "key"), NOT_TRAINED_ON)
 def test_keys_that_training_ignores_are_named(changes: dict[str, Any], key: str) -> None:
     """A key that only the event-driven simulator models is named only if training uses the compiled one."""
     scenario = Scenario(name="any", **changes)
-    assert [text.split(" (")[0] for text in not_trained_on(scenario)] == [key]
-    assert not_modelled(scenario) == ()
+    assert [text.split(" (")[0] for text in list_training_gaps(scenario)] == [key]
+    assert list_unmodelled(scenario) == ()
     edge = TierConfig(batching=BatchingConfig(max_batch=2))
     batching = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
-    assert not_trained_on(batching) == ()
+    assert list_training_gaps(batching) == ()
 
 
 @pytest.mark.parametrize("changes", KNOWN)
 def test_modelled_keys_are_not_named(changes: dict[str, Any]) -> None:
     """There is no notice about modelled keys, or about keys without effect."""
     scenario = Scenario(name="any", **changes)
-    assert training_notice(scenario) == []
+    assert describe_training_gaps(scenario) == []
 
 
-@pytest.mark.parametrize("name", shipped_scenarios())
+@pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_shipped_scenarios_are_modelled(name: str) -> None:
     """The simulators model everything in the shipped scenarios."""
-    assert training_notice(load_scenario(name)) == []
+    assert describe_training_gaps(load_scenario(name)) == []

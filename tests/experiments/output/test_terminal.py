@@ -7,7 +7,7 @@ import io
 import pytest
 
 from drlctl.experiments.output.report import Grid
-from drlctl.experiments.output.terminal import print_grid, print_lines, wrapped
+from drlctl.experiments.output.terminal import print_grid, print_lines, wrap_line
 
 GRID = Grid(
     header=("name", "median ms", "energy mJ", "detail"),
@@ -72,8 +72,8 @@ def test_text_is_wrapped_on_terminals_only(monkeypatch: pytest.MonkeyPatch) -> N
     """Between words, with the next lines indented; a path stays whole, and so does a line in a file."""
     monkeypatch.setenv("COLUMNS", "20")
     line = "  see /a/very/long/path/to/some-file.txt for more"
-    assert wrapped(line) == "  see\n    /a/very/long/path/to/some-file.txt\n    for more"
+    assert wrap_line(line) == "  see\n    /a/very/long/path/to/some-file.txt\n    for more"
     stream, terminal = io.StringIO(), Terminal()
     print_lines([line], stream)
     print_lines([line], terminal)
-    assert (stream.getvalue(), terminal.getvalue()) == (line + "\n", wrapped(line) + "\n")
+    assert (stream.getvalue(), terminal.getvalue()) == (line + "\n", wrap_line(line) + "\n")

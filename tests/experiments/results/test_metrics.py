@@ -8,12 +8,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.experiments.results.columns import results_of
-from drlctl.experiments.results.metrics import METRICS, Figures, Unit, accuracy, metrics_in, saving_text
+from drlctl.experiments.results.columns import tabulate_records
+from drlctl.experiments.results.metrics import METRICS, Figures, Unit, compute_accuracy, describe_saving, list_metrics
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.summary import PolicySummary
-from drlctl.experiments.studies.techniques.effects import TrialFigures, change_of, setting_of
+from drlctl.experiments.studies.techniques.effects import TrialFigures, compute_change, measure_setting
 from drlctl.runtime.files import encode_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
@@ -32,7 +32,7 @@ def test_every_field_has_its_metric() -> None:
 def test_every_shown_metric_has_its_words() -> None:
     """Every metric in tables has a title, and every one in sentences a name."""
     for place in ("policies", "conclusions", "techniques"):
-        shown = metrics_in(place)  # type: ignore[arg-type]
+        shown = list_metrics(place)  # type: ignore[arg-type]
         assert all(metric.column and metric.name for metric in shown)
         assert len({metric.title for metric in shown}) == len(shown)
 
@@ -71,9 +71,12 @@ def test_accuracy_has_one_meaning() -> None:
     every = [make_record(request_id=index) for index in range(10)]
     half = [make_record(request_id=index, status="deadline", correct=None) if index % 2 else every[index] for index in range(10)]
     assert (
-        summary_of(half).policies["edge-only"].accuracy == setting_of("x", results_of(half)).accuracy == accuracy(results_of(half)) == 0.5
+        summary_of(half).policies["edge-only"].accuracy
+        == measure_setting("x", tabulate_records(half)).accuracy
+        == compute_accuracy(tabulate_records(half))
+        == 0.5
     )
-    change = change_of(results_of(half), results_of(every)).accuracy
+    change = compute_change(tabulate_records(half), tabulate_records(every)).accuracy
     assert change is not None
     assert change.mean == 0.5
 
@@ -81,8 +84,8 @@ def test_accuracy_has_one_meaning() -> None:
 def test_accuracy_needs_labels_of_the_answers() -> None:
     """Without labels there is no accuracy, and without answers it is 0."""
     unlabelled, failed = make_record(correct=None), make_record(request_id=1, status="overload", correct=None)
-    assert accuracy(results_of([unlabelled, failed])) is None
-    assert accuracy(results_of([failed])) == 0.0
+    assert compute_accuracy(tabulate_records([unlabelled, failed])) is None
+    assert compute_accuracy(tabulate_records([failed])) == 0.0
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0.0, "0"), (0.0063, "6.3"), (0.0512, "51"), (1.3, "1300"), (-0.0063, "-6.3")])
@@ -93,5 +96,5 @@ def test_numbers_have_the_decimals_that_matter(seconds: float, text: str) -> Non
 
 def test_a_saving_is_positive() -> None:
     """A negative saving is printed as an addition."""
-    assert saving_text(0.254, "greedy's cost") == "saves 25.4% of greedy's cost"
-    assert saving_text(-0.11, "the time") == "adds 11.0% to the time"
+    assert describe_saving(0.254, "greedy's cost") == "saves 25.4% of greedy's cost"
+    assert describe_saving(-0.11, "the time") == "adds 11.0% to the time"

@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.envs.scenario import load_scenario, shipped_scenarios
-from drlctl.experiments.results.runs import collect_versions, create_run, held, open_run
+from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
+from drlctl.experiments.results.runs import collect_versions, create_run, lock_run, open_run
 from drlctl.runtime.errors import InvalidInput
 from tests.experiments.worlds import toy_scenario
 
@@ -77,7 +77,7 @@ def test_other_folders_are_not_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", shipped_scenarios())
+@pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_shipped_scenarios_survive_the_copy(name: str, tmp_path: Path) -> None:
     """The saved scenario.toml equals the scenario."""
     scenario = load_scenario(name)
@@ -88,9 +88,9 @@ def test_shipped_scenarios_survive_the_copy(name: str, tmp_path: Path) -> None:
 def test_a_folder_is_played_in_by_one_at_a_time(tmp_path: Path) -> None:
     """Only one process at a time can use a run folder."""
     folder = create_run(tmp_path, toy_scenario(), command=["drlctl"], seeds=[1])
-    with held(folder), pytest.raises(InvalidInput, match="another process uses"), held(folder):
+    with lock_run(folder), pytest.raises(InvalidInput, match="another process uses"), lock_run(folder):
         pass
-    with held(folder):
+    with lock_run(folder):
         pass
 
 

@@ -13,9 +13,9 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.make import resolve
 from drlctl.experiments.results.stats import (
     Estimate,
-    mean_interval,
-    rank_correlation,
-    saving_interval,
+    correlate_ranks,
+    estimate_mean,
+    estimate_saving,
 )
 from drlctl.runtime.errors import InvalidInput
 
@@ -30,8 +30,8 @@ def pool() -> dict[str, np.ndarray]:
     held_out = HeldOut(scenario, profile, None, 600)
     in_the_cloud = next(index for index, decision in enumerate(held_out.cost_model.decisions) if decision.cuts == (0, 0))
     return {
-        "greedy": held_out.costs_of(Greedy(held_out.cost_model)),
-        "cloud": held_out.costs_of(Static("fixed", held_out.cost_model.decisions[in_the_cloud])),
+        "greedy": held_out.evaluate_policy(Greedy(held_out.cost_model)),
+        "cloud": held_out.evaluate_policy(Static("fixed", held_out.cost_model.decisions[in_the_cloud])),
     }
 
 
@@ -47,12 +47,12 @@ def covered(pool: dict[str, np.ndarray], num_seeds: int) -> dict[str, float]:
     rng, hits = np.random.default_rng(num_seeds), dict.fromkeys(truths, 0)
     for _ in range(NUM_EXPERIMENTS):
         drawn = rng.integers(len(greedy), size=(num_seeds, 1))
-        saving = saving_interval(greedy[drawn], cloud[drawn])
+        saving = estimate_saving(greedy[drawn], cloud[drawn])
         assert saving is not None
         found = {
-            "greedy": mean_interval(greedy[drawn], is_cost=True),
-            "cloud": mean_interval(cloud[drawn], is_cost=True),
-            "difference": mean_interval((cloud - greedy)[drawn]),
+            "greedy": estimate_mean(greedy[drawn], is_cost=True),
+            "cloud": estimate_mean(cloud[drawn], is_cost=True),
+            "difference": estimate_mean((cloud - greedy)[drawn]),
             "saving": saving,
         }
         for name, estimate in found.items():
@@ -75,7 +75,7 @@ def test_training_seeds_count() -> None:
     for _ in range(NUM_EXPERIMENTS):
         episodes, trainings = rng.gamma(4, 0.25, size=200), 1 + 0.1 * rng.standard_normal(5)
         costs = np.outer(episodes, trainings)
-        estimate, careless = mean_interval(costs, [costs.mean(axis=0)], is_cost=True), mean_interval(costs, is_cost=True)
+        estimate, careless = estimate_mean(costs, [costs.mean(axis=0)], is_cost=True), estimate_mean(costs, is_cost=True)
         hits += estimate.low <= 1 <= estimate.high
         without += careless.low <= 1 <= careless.high
     assert hits / NUM_EXPERIMENTS >= 0.93 > 0.85 > without / NUM_EXPERIMENTS
@@ -92,7 +92,7 @@ def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
     """Both have the same width if episodes and trainings are many, and matter equally."""
     rng = np.random.default_rng(0)
     costs = np.outer(rng.gamma(4, 0.25, size=2000), 1 + 0.1 * rng.standard_normal(80))
-    estimate = mean_interval(costs, [costs.mean(axis=0)], is_cost=True)
+    estimate = estimate_mean(costs, [costs.mean(axis=0)], is_cost=True)
     assert estimate.high - estimate.low == pytest.approx(np.ptp(bootstrap(costs, 4000, rng)), rel=0.08)
 
 
@@ -103,7 +103,7 @@ def test_with_few_seeds_it_holds_where_percentiles_do_not(num_episodes: int, num
     rng, hits = np.random.default_rng(0), np.zeros(2)
     for _ in range(NUM_EXPERIMENTS):
         costs = np.outer(rng.gamma(4, 0.25, size=num_episodes), 1 + spread * rng.standard_normal(num_trainings))
-        estimate, (low, high) = mean_interval(costs, [costs.mean(axis=0)], is_cost=True), bootstrap(costs, 300, rng)
+        estimate, (low, high) = estimate_mean(costs, [costs.mean(axis=0)], is_cost=True), bootstrap(costs, 300, rng)
         hits += (estimate.low <= 1 <= estimate.high, low <= 1 <= high)
     assert hits[0] / NUM_EXPERIMENTS >= 0.93 > 0.9 > hits[1] / NUM_EXPERIMENTS
 
@@ -111,27 +111,27 @@ def test_with_few_seeds_it_holds_where_percentiles_do_not(num_episodes: int, num
 def test_the_interval_by_hand() -> None:
     """Student's t and Johnson's correction have their hand-computed values."""
     t, error = 4.303, 2 / math.sqrt(3)
-    estimate = mean_interval([np.array([value]) for value in (-2.0, 0.0, 2.0)])
+    estimate = estimate_mean([np.array([value]) for value in (-2.0, 0.0, 2.0)])
     assert estimate.mean == 0.0
     assert estimate.high == -estimate.low == pytest.approx(error * (t + 1.5 * (1 + 2 * t * t) / (6 * math.sqrt(3))), rel=1e-3)
 
 
 def test_the_mean_is_over_requests() -> None:
     """Each request has the same weight, whatever the length of its episode."""
-    estimate = mean_interval([np.array([1.0, 2.0, 3.0]), np.array([10.0])], is_cost=True)
+    estimate = estimate_mean([np.array([1.0, 2.0, 3.0]), np.array([10.0])], is_cost=True)
     assert estimate.mean == 4.0
     assert 0 < estimate.low < 4.0 < estimate.high
 
 
 def test_one_better_request_is_no_clear_difference() -> None:
     differences = np.eye(1, 100).reshape(5, 20)
-    assert mean_interval(differences).low < 0
-    assert mean_interval(-differences) == -mean_interval(differences)
+    assert estimate_mean(differences).low < 0
+    assert estimate_mean(-differences) == -estimate_mean(differences)
 
 
 def test_a_constant_has_no_interval() -> None:
     """The interval of constant values has length 0."""
-    estimate = mean_interval([np.full(60, 0.1)] * 3)
+    estimate = estimate_mean([np.full(60, 0.1)] * 3)
     assert (estimate.low, estimate.high) == pytest.approx((0.1, 0.1), abs=1e-12)
 
 
@@ -139,16 +139,16 @@ def test_a_constant_has_no_interval() -> None:
 def test_nothing_or_nonsense_is_refused(series: list[np.ndarray]) -> None:
     """Empty series and values that are not finite are refused."""
     with pytest.raises(InvalidInput):
-        mean_interval(series)
+        estimate_mean(series)
 
 
 @pytest.mark.parametrize("series", [[2.5], [2.0, 3.0]])
 def test_one_seed_says_little(series: list[float]) -> None:
     """A single request or a single episode has an interval of several times its mean."""
-    estimate = mean_interval([np.array(series)])
+    estimate = estimate_mean([np.array(series)])
     assert estimate.mean == 2.5
     assert estimate.high > 10 * estimate.mean
-    saving = saving_interval([np.array(series)], [np.ones(len(series))])
+    saving = estimate_saving([np.array(series)], [np.ones(len(series))])
     assert saving is not None
     assert saving.low < 0 < saving.high
 
@@ -157,19 +157,19 @@ def test_a_saving_is_a_share() -> None:
     """A constant saving has an interval of length 0, every interval stays below 1, and costs of 0 have none."""
     rng = np.random.default_rng(4)
     dearer = [rng.random(100) for _ in range(3)]
-    always = saving_interval([0.75 * values for values in dearer], dearer)
+    always = estimate_saving([0.75 * values for values in dearer], dearer)
     assert always is not None
     assert (always.low, always.mean, always.high) == pytest.approx((0.25, 0.25, 0.25))
-    mostly = saving_interval([np.full(100, 0.02)] * 3, [np.where(rng.random(100) < 0.05, 40.0, 0.02) for _ in range(3)])
+    mostly = estimate_saving([np.full(100, 0.02)] * 3, [np.where(rng.random(100) < 0.05, 40.0, 0.02) for _ in range(3)])
     assert mostly is not None
     assert mostly.low < mostly.mean < mostly.high < 1
-    assert saving_interval([np.zeros(5)], [np.ones(5)]) is None
+    assert estimate_saving([np.zeros(5)], [np.ones(5)]) is None
 
 
 def test_one_value_per_seed() -> None:
     """An interval of one value per seed is that of the seeds' means."""
     single = [np.array([value]) for value in (2.0, 4.0, 6.0)]
-    assert mean_interval(single) == mean_interval([np.full(7, value) for value in (2.0, 4.0, 6.0)])
+    assert estimate_mean(single) == estimate_mean([np.full(7, value) for value in (2.0, 4.0, 6.0)])
 
 
 def test_the_opposite_sign() -> None:
@@ -191,5 +191,5 @@ RANKS = (
 @pytest.mark.parametrize(("left", "right", "rho", "tau"), RANKS)
 def test_rank_agreement_by_hand(left: list[float], right: list[float], rho: float | None, tau: float | None) -> None:
     """Spearman's and Kendall's coefficients have hand-computed values, and none for equal values."""
-    found = rank_correlation(left, right)
+    found = correlate_ranks(left, right)
     assert found == (None if rho is None else pytest.approx((rho, tau)))

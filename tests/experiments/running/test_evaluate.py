@@ -16,9 +16,9 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import draw_requests
-from drlctl.experiments.results.records import RecordWriter, by_policy, read_records
-from drlctl.experiments.running.evaluate import Evaluation, evaluate, for_evaluation, schedule
-from drlctl.experiments.running.make_records import RecordSources, latency_forecast
+from drlctl.experiments.results.records import RecordWriter, group_by_policy, read_records
+from drlctl.experiments.running.evaluate import Evaluation, adapt_for_evaluation, evaluate, schedule
+from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
@@ -183,7 +183,7 @@ def test_records_are_on_disk_as_episodes_end(tmp_path: Path) -> None:
 
     with RecordWriter(tmp_path / "records.jsonl") as writer, pytest.raises(KeyboardInterrupt):
         evaluate(SCENARIO, make, toy_policies(), (1, 2), writer=writer, progress=stop_in_fourth)
-    assert len(by_policy(read_records(tmp_path / "records.jsonl"))) == 3
+    assert len(group_by_policy(read_records(tmp_path / "records.jsonl"))) == 3
     assert systems[0].num_closed == 1
 
 
@@ -275,7 +275,7 @@ def test_remote_and_local_policies_run_together() -> None:
     """Remote and local policies run in one evaluation, and both have the device's decision time."""
     policies: dict[str, EvaluatedPolicy] = {"learned": OnDevice(name="bundle"), "edge-only": Fixed("e", EDGE)}
     evaluated = evaluate(SCENARIO, lambda: QueueSystem(SCENARIO, released=ShortestQueue()), policies, (1,))
-    groups = by_policy(evaluated.records)
+    groups = group_by_policy(evaluated.records)
     assert {record.decision_s for record in groups["learned"]} == {0.001}
     assert {record.thinking_s for record in groups["learned"]} == {None}
     assert all(record.thinking_s is not None for record in groups["edge-only"])
@@ -319,10 +319,10 @@ def test_the_cost_models_own_forecast() -> None:
     cost_model = build_cost_model(make_profile(scenario), scenario)
     decision, observation = cost_model.decisions[-1], make_observation()
     expected = Predictor(cost_model).predict_one(observation).latency_s
-    assert latency_forecast(cost_model)(observation, decision) == pytest.approx(expected[cost_model.find(decision)])
+    assert make_latency_forecast(cost_model)(observation, decision) == pytest.approx(expected[cost_model.find(decision)])
     with_tau = msgspec.structs.replace(decision, tau=5)  # which concerns the training job only
-    assert latency_forecast(cost_model)(observation, with_tau) == latency_forecast(cost_model)(observation, decision)
-    assert latency_forecast(cost_model.restrict(cost_model.decisions[:5]))(observation, decision) is None
+    assert make_latency_forecast(cost_model)(observation, with_tau) == make_latency_forecast(cost_model)(observation, decision)
+    assert make_latency_forecast(cost_model.restrict(cost_model.decisions[:5]))(observation, decision) is None
 
 
 def test_a_simulator_that_cannot_replay_does_not_lose_live_records() -> None:
@@ -336,5 +336,5 @@ def test_a_simulator_that_cannot_replay_does_not_lose_live_records() -> None:
 def test_held_out_episodes_are_as_long_as_the_evaluation_says() -> None:
     """Episodes have the evaluation's number of requests, not the workload's."""
     scenario = toy_scenario(num_requests=60)
-    longer = for_evaluation(type(scenario)(name="x", workload=scenario.workload))
+    longer = adapt_for_evaluation(type(scenario)(name="x", workload=scenario.workload))
     assert longer.workload.num_requests == longer.evaluation.num_requests == 200

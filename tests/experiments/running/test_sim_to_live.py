@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.experiments.results.columns import by_arm
-from drlctl.experiments.running.sim_to_live import sim_to_live
+from drlctl.experiments.results.columns import tabulate_arms
+from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from tests.experiments.results.test_records import make_record
 
 
@@ -23,7 +23,7 @@ def test_errors_by_hand() -> None:
         make_record(policy="b", request_id=0, cost=2.5),
         make_record(policy="b", request_id=7, cost=99.0),
     ]
-    gap = sim_to_live(live, by_arm(simulated))
+    gap = compare_sim_to_live(live, tabulate_arms(simulated))
     assert gap is not None
     assert gap.num_compared == 3
     assert gap.status_agreement == 0.75
@@ -41,7 +41,7 @@ def test_another_winner_is_said() -> None:
     """A reversed ranking has a rank correlation of -1 and another best policy."""
     live = [make_record(policy="a", cost=1.0), make_record(policy="b", cost=2.0)]
     simulated = [make_record(policy="a", cost=4.0), make_record(policy="b", cost=3.0)]
-    gap = sim_to_live(live, by_arm(simulated))
+    gap = compare_sim_to_live(live, tabulate_arms(simulated))
     assert gap is not None
     assert gap.rank_kendall == -1.0
     assert gap.same_winner is False
@@ -49,8 +49,8 @@ def test_another_winner_is_said() -> None:
 
 def test_nothing_to_compare_is_none() -> None:
     """Without simulated results, there is no comparison; without common requests, all its figures are None."""
-    assert sim_to_live([make_record()], {}) is None
-    gap = sim_to_live([make_record()], by_arm([make_record(seed=2)]))
+    assert compare_sim_to_live([make_record()], {}) is None
+    gap = compare_sim_to_live([make_record()], tabulate_arms([make_record(seed=2)]))
     assert gap is not None
     assert gap.latency_median_abs_pct_error is None
     assert gap.status_agreement is None

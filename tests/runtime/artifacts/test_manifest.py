@@ -51,13 +51,13 @@ def test_segments_of_a_tier_are_those_that_decisions_give_it(digits_model: Path)
             for p in range(q + 1):
                 one = decision(exit=exit, cuts=(p, q))
                 for tier in TIERS:
-                    start, stop = manifest.stage_range(one, tier)
+                    start, stop = manifest.get_stage_range(one, tier)
                     if start < stop:
                         given[tier].add((start, stop, exit if stop == end else None))
     for tier in TIERS:
-        assert len(manifest.segments(tier)) == len(given[tier])
-        assert set(manifest.segments(tier)) == given[tier]
-    assert set(manifest.segments()) == set.union(*given.values())
+        assert len(manifest.list_segments(tier)) == len(given[tier])
+        assert set(manifest.list_segments(tier)) == given[tier]
+    assert set(manifest.list_segments()) == set.union(*given.values())
 
 
 @pytest.mark.parametrize(

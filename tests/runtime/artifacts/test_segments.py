@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.artifacts.manifest import load_manifest, segment_key
+from drlctl.runtime.artifacts.manifest import load_manifest, name_segment
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel
 from drlctl.runtime.inference.engine import Engine
@@ -21,7 +21,7 @@ def test_the_listed_files_are_enough_for_all_segments(digits_model: Path, tier: 
         store.keep(file.sha256, (digits_model / file.path).read_bytes())
     engine = Engine(StoredModel(manifest, store))
     engine.preload(tier)
-    assert engine.providers().keys() == manifest.variants.keys()
+    assert engine.list_providers().keys() == manifest.variants.keys()
 
 
 def test_a_node_fetches_the_whole_graph_which_is_faster_than_its_stages(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,4 +29,4 @@ def test_a_node_fetches_the_whole_graph_which_is_faster_than_its_stages(digits_m
     for limit in ("SMALL_WEIGHTS_BYTES", "LARGE_WEIGHTS_BYTES"):
         monkeypatch.setattr(f"drlctl.runtime.artifacts.manifest.{limit}", 1)
     manifest = load_manifest(digits_model)
-    assert manifest.variants["fp32"].segments[segment_key(*manifest.largest_segment("edge"))] in list_files(manifest, "edge")
+    assert manifest.variants["fp32"].segments[name_segment(*manifest.find_largest_segment("edge"))] in list_files(manifest, "edge")

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, request_energy_joules
-from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, active_joules
+from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, estimate_request_joules
+from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, compute_active_joules
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.topology import Topology
@@ -76,7 +76,7 @@ def timeline(power: RadioPower, transmissions: Iterable[Transmission]) -> list[I
             intervals.append(_drawn("promotion", start_s, start_s + states.promotion_s, states.promotion_watts))
             start_s += states.promotion_s
         free_at_s = start_s + transmission.duration_s
-        intervals.append(Interval(state="active", start_s=start_s, end_s=free_at_s, joules=active_joules(power, transmission)))
+        intervals.append(Interval(state="active", start_s=start_s, end_s=free_at_s, joules=compute_active_joules(power, transmission)))
     if intervals:
         intervals.append(_drawn("tail", free_at_s, free_at_s + states.tail_s, states.tail_watts))
     return intervals
@@ -154,7 +154,7 @@ def test_without_states_only_sending_costs(sequence: list[Transmission], slope: 
     power = RadioPower(slope_watts_per_byte_per_s=slope, base_watts=base)
     for share, one in zip(shares_joules(power, sequence), sequence, strict=True):
         sent = one.num_bytes if one.direction == "up" else 0.0
-        assert share == pytest.approx(request_energy_joules(ComputePower(), power, 0.0, sent, one.duration_s))
+        assert share == pytest.approx(estimate_request_joules(ComputePower(), power, 0.0, sent, one.duration_s))
 
 
 def test_a_restarted_radio_is_idle() -> None:
@@ -176,8 +176,8 @@ def test_single_packets_cost_what_was_published(name: str, joules: float) -> Non
 def test_a_topology_names_its_radio() -> None:
     """A topology can select a radio by name, but not together with other parameters."""
     assert Topology(radio="lte").radio_power == RADIOS["lte"]
-    assert any("tail of 11.576 s" in line for line in Topology(radio="lte").emulation_notice())
-    assert not any("radio" in line for line in Topology().emulation_notice())
+    assert any("tail of 11.576 s" in line for line in Topology(radio="lte").describe_emulation())
+    assert not any("radio" in line for line in Topology().describe_emulation())
     with pytest.raises(InvalidConfig, match="not both"):
         Topology(radio="lte", radio_power=RadioPower(base_watts=9.0))
 

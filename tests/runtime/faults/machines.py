@@ -41,7 +41,7 @@ from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
-from drlctl.runtime.training.worker import failed_result
+from drlctl.runtime.training.worker import make_failed_result
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity, server_of, tiny_manifest
 
@@ -154,5 +154,5 @@ class Worker:
             case Evaluate(job=name):
                 result = Evaluated(job=name, accuracy=0.5, test_loss=1.0)
             case _:
-                result = failed_result(task, "failed")
+                result = make_failed_result(task, "failed")
         return TrainerDone(result=result, at_s=at_s) if result is not None else None

@@ -19,7 +19,7 @@ from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, Sub
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Connect, Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults import machines
 from tests.runtime.faults.machines import Worker
 from tests.runtime.protocol_helpers import decision, image
@@ -169,7 +169,7 @@ class Network:
 
     def _deliver(self, target: Process, source: Source, peer: bytes, frames: list[Frame]) -> None:
         message, payload = unseal([bytes(frame) for frame in frames])
-        target.receive(source, peer, message, payload, num_bytes(frames))
+        target.receive(source, peer, message, payload, count_frame_bytes(frames))
 
     def _refuse(self, sender: Process, send: Send) -> None:
         """Tell the sender, but not in the middle of its instructions."""

@@ -13,7 +13,7 @@ from drlctl.runtime.messages import Offer
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
-from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine
 from tests.runtime.faults.messages import TYPES, mutated, random_message
 from tests.runtime.faults.seeds import seeds
@@ -79,5 +79,5 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             if EDGES[0].encode() in machine.node.peers.by_name and (source == "up" or isinstance(message, Offer)):
                 source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))
-            host.take(Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=at_s, peer=peer))
+            host.take(Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=at_s, peer=peer))
     assert len(reached) > len(TYPES) * 0.9

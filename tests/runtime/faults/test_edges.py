@@ -12,7 +12,7 @@ from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source, Tick
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
-from drlctl.runtime.protocol.peers.heartbeat import patience_s
+from drlctl.runtime.protocol.peers.heartbeat import compute_patience_s
 from drlctl.runtime.routes import ROUTINGS, Routing
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
@@ -139,7 +139,7 @@ def test_the_first_request_after_a_pause_waits_for_only_one_silent_edge() -> Non
     network.deciding_s = None
     device = network.processes[DEVICE].machine
     device.decider.fallback = FixedFallback(lambda seen: decision((0, 3) if seen.nodes[1].reachable else (3, 3)))
-    network.submit(1, None, 1.9 * patience_s(device.node.peers.up.heartbeat, device.node.peers.up.estimate))
+    network.submit(1, None, 1.9 * compute_patience_s(device.node.peers.up.heartbeat, device.node.peers.up.estimate))
     network.wait(5)
     assert (network.statuses(), device.node.counters["decided_again"] + device.node.counters["overdue"]) == ({"ok": 1}, 1)
 

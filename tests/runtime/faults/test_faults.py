@@ -71,7 +71,7 @@ def test_every_request_is_answered_once_and_in_time(first: int) -> None:
                 assert answers[0][0] <= sent_at_s + submit.deadline_s + LATE_S, f"seed {seed}: request {request_id} was answered late"
         last = [network.outcomes[REQUESTS + number][0][1] for number in range(3)]
         assert [outcome.status for outcome in last] == ["ok"] * 3, f"seed {seed}: {last}"
-        used = [process.machine.node.pipeline.usage.of("") for process in network.processes.values()]
+        used = [process.machine.node.pipeline.usage.get_usage("") for process in network.processes.values()]
         assert not any(one.num_requests or one.num_bytes for one in used), f"seed {seed}: {used}"
 
 

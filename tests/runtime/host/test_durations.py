@@ -31,7 +31,7 @@ def test_first_measurements_are_repeated() -> None:
 def test_a_smoothed_time_moves_a_fifth_of_the_way() -> None:
     """A smoothed duration moves by a fifth of the difference to each new one."""
     smoothed = SmoothedDurations()
-    assert smoothed.expected_s("a", 7.0) == 7.0
+    assert smoothed.estimate_s("a", 7.0) == 7.0
     smoothed.add("a", 1.0)
     smoothed.add("a", 2.0)
-    assert abs(smoothed.expected_s("a", 7.0) - 1.2) < 1e-12
+    assert abs(smoothed.estimate_s("a", 7.0) - 1.2) < 1e-12

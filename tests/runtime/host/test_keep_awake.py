@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from drlctl.runtime.host.keep_awake import kept_awake, should_keep_awake
+from drlctl.runtime.host.keep_awake import keep_host_awake, should_keep_awake
 from tests.drlctl.processes import until
 from tests.runtime.host.test_limits import make_system
 
@@ -27,7 +27,7 @@ def test_one_process_of_the_lowest_class_for_each_processor() -> None:
     """One idle-priority process runs on each processor during the block, and none after it."""
 
     def look() -> None:
-        with kept_awake(True) as awake:
+        with keep_host_awake(True) as awake:
             processors = sorted(os.sched_getaffinity(0))
             until(lambda: len(spinners()) == len(processors))  # a new process has no name yet
             found = spinners()
@@ -49,7 +49,7 @@ def settled(child: psutil.Process) -> list[int]:
 
 def test_it_can_be_turned_off() -> None:
     """Nothing runs if it is turned off."""
-    with kept_awake(False) as awake:
+    with keep_host_awake(False) as awake:
         assert not awake
         assert spinners() == []
 

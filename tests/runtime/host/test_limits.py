@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.host.limits import memory_limit_bytes, processor_limit
+from drlctl.runtime.host.limits import read_memory_limit_bytes, read_processor_limit
 
 SERVICE = "system.slice/drlctl.service"
 
@@ -40,7 +40,7 @@ def make_system(folder: Path, membership: str, files: dict[str, str]) -> Path:
 )
 def test_the_lowest_quota_above_this_process_holds(tmp_path: Path, membership: str, files: dict[str, str], processors: float) -> None:
     """The processor limit is the lowest quota of the process's group and its parents, in both cgroup versions."""
-    assert processor_limit(make_system(tmp_path, membership, files)) == processors
+    assert read_processor_limit(make_system(tmp_path, membership, files)) == processors
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_the_lowest_quota_above_this_process_holds(tmp_path: Path, membership: s
 )
 def test_the_lowest_memory_limit_holds(tmp_path: Path, membership: str, files: dict[str, str], num_bytes: float) -> None:
     """The memory limit is the lowest one of the group and its parents."""
-    assert memory_limit_bytes(make_system(tmp_path, membership, files)) == num_bytes
+    assert read_memory_limit_bytes(make_system(tmp_path, membership, files)) == num_bytes
 
 
 @pytest.mark.slow
@@ -70,9 +70,7 @@ def test_a_real_quota_is_found() -> None:
         if not version_2 and not (group / "cpu.cfs_quota_us").exists():
             pytest.skip("control groups of this system do not limit processor time")
         (group / ("cpu.max" if version_2 else "cpu.cfs_quota_us")).write_text("100000")
-        code = (
-            f"open('{group}/cgroup.procs', 'w').write('0');from drlctl.runtime.host.limits import processor_limit; print(processor_limit())"
-        )
+        code = f"open('{group}/cgroup.procs', 'w').write('0');from drlctl.runtime.host.limits import *; print(read_processor_limit())"
         assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "1.0\n"
     finally:
         group.rmdir()

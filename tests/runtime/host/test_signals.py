@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime.host.signals import Terminated, raising_on_signal
+from drlctl.runtime.host.signals import Terminated, raise_on_signal
 from drlctl.runtime.keys.keyring import make_keys
 
 PROGRAM = """
@@ -18,8 +18,8 @@ from signal import SIGINT, SIGTERM, raise_signal
 from drlctl.runtime.host import signals
 from drlctl.runtime.transport.sockets import Context
 
-with contextlib.suppress(KeyboardInterrupt), signals.raising_on_signal(), Context(sys.argv[1]) as context:
-    router = context.router()
+with contextlib.suppress(KeyboardInterrupt), signals.raise_on_signal(), Context(sys.argv[1]) as context:
+    router = context.open_router()
     try:
         {first}
     finally:
@@ -28,7 +28,7 @@ with contextlib.suppress(KeyboardInterrupt), signals.raising_on_signal(), Contex
         router.close()
         print("closed")
 """
-STOPPED = "with signals.stopping_on_signals(lambda: None): raise_signal(SIGINT)"
+STOPPED = "with signals.stop_on_signals(lambda: None): raise_signal(SIGINT)"
 
 
 def closing(keys: Path, first: str, further: str = "pass") -> tuple[int, str, str]:
@@ -42,7 +42,7 @@ def closing(keys: Path, first: str, further: str = "pass") -> tuple[int, str, st
 @pytest.mark.parametrize(("number", "raised"), [(signal.SIGTERM, Terminated), (signal.SIGINT, KeyboardInterrupt)])
 def test_the_first_signal_unwinds_the_stack(number: int, raised: type[BaseException]) -> None:
     before = signal.getsignal(number)
-    with pytest.raises(raised), raising_on_signal():
+    with pytest.raises(raised), raise_on_signal():
         signal.raise_signal(number)
     assert signal.getsignal(number) is before
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor
-from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s, fixed_fraction, stack, unstack
+from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s, fit_fixed_fraction, stack, unstack
 from drlctl.runtime.messages import DType, TensorSpec
 
 DTYPES: list[DType] = ["float32", "float16", "uint8", "int8", "int32", "int64"]
@@ -30,24 +30,24 @@ def test_impossible_batching_is_refused(wrong: dict[str, Any]) -> None:
 
 def test_affine_cost_by_hand() -> None:
     """A batch takes the fixed part once and the rest for each row."""
-    assert affine_batch_s(0.010, 0.4, 1) == pytest.approx(0.010)
-    assert affine_batch_s(0.010, 0.4, 4) == pytest.approx(0.028)
+    assert estimate_batch_s(0.010, 0.4, 1) == pytest.approx(0.010)
+    assert estimate_batch_s(0.010, 0.4, 4) == pytest.approx(0.028)
 
 
 @given(st.floats(1e-5, 10), st.floats(0, 1), st.integers(2, 20))
 def test_fixed_fraction_is_found_again(alone_s: float, fraction: float, number: int) -> None:
     """`fixed_fraction` finds the fraction from the times of batches."""
-    seconds = [affine_batch_s(alone_s, fraction, rows) for rows in range(1, number + 1)]
-    assert fixed_fraction(seconds) == pytest.approx(fraction, abs=1e-9)
+    seconds = [estimate_batch_s(alone_s, fraction, rows) for rows in range(1, number + 1)]
+    assert fit_fixed_fraction(seconds) == pytest.approx(fraction, abs=1e-9)
 
 
 def test_fixed_fraction_stays_a_fraction() -> None:
     """The fraction is between 0 and 1, and needs at least two times."""
-    assert fixed_fraction([1.0, 3.0]) == 0.0
-    assert fixed_fraction([1.0, 0.5]) == 1.0
+    assert fit_fixed_fraction([1.0, 3.0]) == 0.0
+    assert fit_fixed_fraction([1.0, 0.5]) == 1.0
     for few in ([], [1.0], [1.0, 0.0]):
         with pytest.raises(ValueError, match="at least two positive"):
-            fixed_fraction(few)
+            fit_fixed_fraction(few)
 
 
 @given(st.lists(st.tuples(st.lists(st.integers(0, 4), max_size=3), st.sampled_from(DTYPES)), min_size=1, max_size=3), st.integers(1, 6))

@@ -14,7 +14,7 @@ from hypothesis.extra import numpy as arrays
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference import early_exit as confidence
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 
 Case = tuple[np.ndarray, np.ndarray, list[float], float]
 
@@ -39,17 +39,17 @@ def evaluate(entropies: np.ndarray, correct: np.ndarray, costs: list[float], thr
 def test_entropy_by_hand() -> None:
     """Entropy is 1 for equal logits, 0 for one much larger logit, and has its known value in between."""
     logits = np.array([[5.0, 5.0], [1000.0, 0.0], [np.log(3.0), 0.0]])
-    np.testing.assert_allclose(normalised_entropy(logits), [1.0, 0.0, 0.8112781], atol=1e-7)
-    np.testing.assert_allclose(normalised_entropy(np.zeros((2, 3, 7))), np.ones((2, 3)))
+    np.testing.assert_allclose(compute_normalised_entropy(logits), [1.0, 0.0, 0.8112781], atol=1e-7)
+    np.testing.assert_allclose(compute_normalised_entropy(np.zeros((2, 3, 7))), np.ones((2, 3)))
 
 
 @given(arrays.arrays(np.float32, (4, 6), elements=st.floats(-(2.0**99), 2.0**99, width=32)), st.floats(-100, 100))
 def test_entropy_is_a_share_and_ignores_a_common_offset(logits: np.ndarray, offset: float) -> None:
     """Entropy is between 0 and 1, and does not change if the same number is added to all logits."""
-    entropies = normalised_entropy(logits)
+    entropies = compute_normalised_entropy(logits)
     assert ((entropies >= 0) & (entropies <= 1)).all()
     small = np.clip(logits, -50, 50).astype(np.float64)
-    np.testing.assert_allclose(normalised_entropy(small + offset), normalised_entropy(small), atol=1e-9)
+    np.testing.assert_allclose(compute_normalised_entropy(small + offset), compute_normalised_entropy(small), atol=1e-9)
 
 
 def test_first_confident_exit_is_taken() -> None:

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter, difference
-from drlctl.runtime.inference.thumbnails import thumbnail
+from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter, compute_difference
+from drlctl.runtime.inference.thumbnails import make_thumbnail
 
 
 def frame(level: int) -> np.ndarray:
@@ -21,7 +21,7 @@ def run(filter_: StreamFilter[str], picture: np.ndarray, at_s: float, answer: st
     """Check a frame, and process it if it is not skipped."""
     result = filter_.check(picture, at_s)
     if not result.skip:
-        filter_.processed(result, answer)
+        filter_.record_answer(result, answer)
     return result
 
 
@@ -30,8 +30,8 @@ def test_differences_by_hand() -> None:
     still = np.zeros((16, 16), dtype=np.float32)
     moved = still.copy()
     moved[4:6, 8:10] = 64.0
-    assert (difference(still, moved, "mean"), difference(moved, still, "mean")) == (1.0, 1.0)
-    assert (difference(still, moved, "blocked"), difference(moved, still, "blocked")) == (64.0, 64.0)
+    assert (compute_difference(still, moved, "mean"), compute_difference(moved, still, "mean")) == (1.0, 1.0)
+    assert (compute_difference(still, moved, "blocked"), compute_difference(moved, still, "blocked")) == (64.0, 64.0)
 
 
 def test_results_by_hand() -> None:
@@ -61,8 +61,8 @@ def test_frames_without_their_answer_yet_are_no_reference() -> None:
     filter_: StreamFilter[str] = StreamFilter(FilterConfig(threshold=5.0))
     first, second = filter_.check(frame(0), 0.0), filter_.check(frame(0), 0.1)
     assert (first.reason, second.reason) == ("first", "first")
-    filter_.processed(second, "second")
-    filter_.processed(first, "first")
+    filter_.record_answer(second, "second")
+    filter_.record_answer(first, "first")
     assert filter_.answer == "second"
 
 
@@ -72,7 +72,7 @@ def test_another_frame_size_starts_anew() -> None:
     run(filter_, frame(0), 0.0, "a")
     assert filter_.check(np.zeros((8, 8), dtype=np.float32), 0.1).reason == "first"
     with pytest.raises(InvalidTensor):
-        thumbnail(np.zeros((8, 8), dtype=np.uint8), 32)
+        make_thumbnail(np.zeros((8, 8), dtype=np.uint8), 32)
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.floats(0.0, 0.5)), max_size=40), st.floats(0, 300), st.floats(0.1, 2.0))
@@ -88,7 +88,7 @@ def test_skipped_frames_are_like_a_young_processed_one(steps: list[tuple[int, fl
             assert abs(filter_.answer[0] - level) < threshold
             assert at_s - filter_.answer[1] < max_age_s
         else:
-            filter_.processed(result, (level, at_s))
+            filter_.record_answer(result, (level, at_s))
 
 
 @pytest.mark.parametrize("wrong", [{"threshold": -1.0}, {"max_age_s": 0.0}, {"side": 0}, {"threshold": float("nan")}, {"measure": "x"}])

@@ -12,7 +12,7 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.providers import PROVIDERS, with_cpu
+from drlctl.runtime.inference.providers import PROVIDERS, append_cpu
 from drlctl.runtime.topology import TierConfig
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
@@ -21,8 +21,8 @@ ABSENT = [name for name, provider in PROVIDERS.items() if provider.full_name not
 
 def test_the_cpu_is_the_last() -> None:
     """The CPU is added to an order without it."""
-    assert with_cpu(("cuda:1", "openvino:GPU")) == ("cuda:1", "openvino:GPU", "cpu")
-    assert with_cpu(("cpu",)) == ("cpu",)
+    assert append_cpu(("cuda:1", "openvino:GPU")) == ("cuda:1", "openvino:GPU", "cpu")
+    assert append_cpu(("cpu",)) == ("cpu",)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_other_providers_need_another_profile(tmp_path: Path) -> None:
     digests = set()
     for line in ("", 'providers = ["cuda"]', 'providers = ["cpu"]'):
         (tmp_path / "mine.toml").write_text(f'name = "mine"\n[topology.edge]\n{line}\n')
-        digests.add(load_scenario(tmp_path / "mine.toml").topology_digest())
+        digests.add(load_scenario(tmp_path / "mine.toml").hash_topology())
     assert len(digests) == 3
 
 
@@ -62,7 +62,7 @@ def test_absent_providers_give_way(digits_model: Path, caplog: pytest.LogCapture
     with caplog.at_level(logging.WARNING):
         engine.load("fp32", 0, 3, None)
         engine.load("int8", 0, 3, None)
-    assert engine.providers() == {"fp32": ("cpu",), "int8": ("cpu",)}
+    assert engine.list_providers() == {"fp32": ("cpu",), "int8": ("cpu",)}
     assert len(caplog.records) == len(ABSENT) > 0
     for name, record in zip(ABSENT, caplog.records, strict=True):
         assert f"{name}: this installation" in record.getMessage()

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.deviation import TOLERANCE, difference_of
-from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, cosine_similarity, lowest_iou, relative_accuracy
+from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
+from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, compute_lowest_iou, cosine_similarity, score_relative_error
 
 
 def test_lowest_iou_by_hand() -> None:
     """Class 0 has IoU 1/2 and class 1 has 2/3.  An invented class has 0."""
     expected = np.array([0, 0, 1, 1])
-    assert lowest_iou(np.array([0, 1, 1, 1]), expected) == 1 / 2
-    assert lowest_iou(np.array([0, 2, 1, 1]), expected) == 0
-    assert lowest_iou(expected, expected) == 1
+    assert compute_lowest_iou(np.array([0, 1, 1, 1]), expected) == 1 / 2
+    assert compute_lowest_iou(np.array([0, 2, 1, 1]), expected) == 0
+    assert compute_lowest_iou(expected, expected) == 1
 
 
 @pytest.mark.parametrize("shape", [(1, 84, 8400), (1, 5, 64), (1, 5, 1)])
@@ -29,7 +29,7 @@ def test_zeroed_scores_count_beside_positions_in_pixels(shape: tuple[int, ...], 
     kind = KINDS["tensors"]
     assert kind.grade([zeroed], kind.summarise([output])) < 0.6
     assert kind.is_right([1.01 * output], kind.summarise([output]))
-    assert difference_of([zeroed], [output]).relative > TOLERANCE > difference_of([1.0001 * output + 1e-5], [output]).relative
+    assert measure_deviation([zeroed], [output]).relative > TOLERANCE > measure_deviation([1.0001 * output + 1e-5], [output]).relative
 
 
 def test_similarities_by_hand() -> None:
@@ -37,8 +37,8 @@ def test_similarities_by_hand() -> None:
     expected = np.array([[3.0, 4.0], [1.0, 0.0]])
     assert cosine_similarity(np.array([[6.0, 8.0], [1.0, 1.0]]), expected) == pytest.approx(0.5**0.5)
     assert cosine_similarity(-expected, expected) == 0
-    assert relative_accuracy(np.array([[3.0, 3.0], [1.0, 0.0]]), expected) == pytest.approx(1 - 1 / 5)
-    assert relative_accuracy(4 * expected, expected) == 0
+    assert score_relative_error(np.array([[3.0, 3.0], [1.0, 0.0]]), expected) == pytest.approx(1 - 1 / 5)
+    assert score_relative_error(4 * expected, expected) == 0
 
 
 def test_classes_in_the_answer_are_a_map_or_sequence() -> None:

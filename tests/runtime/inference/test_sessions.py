@@ -69,7 +69,7 @@ def test_a_provider_that_computes_wrongly_is_not_used(
     monkeypatch.setattr(ort, "get_available_providers", lambda: [cuda, "CPUExecutionProvider"])
     monkeypatch.setattr(sessions, "_load_cuda", lambda: None)
     monkeypatch.setattr(sessions, "_computes", lambda *_: True)
-    monkeypatch.setattr(sessions, "_fastest_run_s", lambda session, _: 0.1 if isinstance(session, Accelerated) else 1.0)
+    monkeypatch.setattr(sessions, "_time_fastest_run_s", lambda session, _: 0.1 if isinstance(session, Accelerated) else 1.0)
     boxes = np.full((1, 5, 64), 600, np.float32)
     boxes[0, 4] = np.where(np.arange(64) < 2, 0.9, 0.01)
     model = parser.parse_model('<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y) { y = Abs(x) }')

@@ -18,7 +18,7 @@ NOT_DECODED = Timing(0.0, 0.0)
 def after(slowdowns: list[float], *, is_alone: bool = True, at_s: float = 1.0, decoding: Timing = NOT_DECODED) -> Speed | None:
     """The report after a measurement and after requests with fp32."""
     estimate = SpeedEstimate()
-    estimate.measured(MEASURED)
+    estimate.set_measured(MEASURED)
     assert estimate.report("fp32", 0.0) == MEASURED
     for slowdown in slowdowns:
         estimate.add("fp32", Timing(0.01 * slowdown, 0.01), decoding, at_s, is_alone=is_alone)
@@ -28,14 +28,14 @@ def after(slowdowns: list[float], *, is_alone: bool = True, at_s: float = 1.0, d
 def test_slower_requests_slow_every_variant() -> None:
     speed = after([30.0] * 5)
     assert speed is not None
-    assert (speed.of("fp32"), speed.of("int8"), speed.decoding) == pytest.approx((30.0, 60.0, 12.0))
+    assert (speed.get_slowdown("fp32"), speed.get_slowdown("int8"), speed.decoding) == pytest.approx((30.0, 60.0, 12.0))
     assert speed.list_stage_slowdowns("fp32", 2) == pytest.approx([15.0, 45.0])
 
 
 def test_decoding_has_a_speed_of_its_own() -> None:
     speed = after([10.0] * 5, decoding=Timing(0.02, 0.002))
     assert speed is not None
-    assert (speed.of("fp32"), speed.decoding) == pytest.approx((10.0, 10.0))
+    assert (speed.get_slowdown("fp32"), speed.decoding) == pytest.approx((10.0, 10.0))
 
 
 def test_a_stall_and_a_few_requests_change_nothing() -> None:
@@ -68,7 +68,7 @@ def test_a_host_that_cannot_measure_learns_from_its_first_request() -> None:
 def test_a_new_measurement_replaces_old_requests() -> None:
     estimate = SpeedEstimate()
     estimate.add("fp32", Timing(9.0, 0.01), NOT_DECODED, 1.0, is_alone=True)
-    estimate.measured(MEASURED)
+    estimate.set_measured(MEASURED)
     assert estimate.report("fp32", 2.0) == MEASURED
 
 
@@ -79,9 +79,9 @@ def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path,
 
     def time_stage(run: partial[object], number: int) -> float:
         variant, start, stop, exit, _ = run.args
-        assert (start, stop, exit) in manifest.segments(tier)
+        assert (start, stop, exit) in manifest.list_segments(tier)
         run()
-        return number * manifest.reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
+        return number * manifest.sum_reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
 
     monkeypatch.setattr("drlctl.runtime.inference.speed.timeit", time_stage)
     speed = measure_speed(engine, tier)

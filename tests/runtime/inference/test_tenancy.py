@@ -54,7 +54,7 @@ def test_credit_is_bounded(credit_s: float) -> None:
 
 def test_default_is_one_tenant_with_all_the_room() -> None:
     """By default, there is one tenant, which can use the whole queue."""
-    assert TenancyConfig().bounds(256) == {DEFAULT_TENANT: 256}
+    assert TenancyConfig().compute_bounds(256) == {DEFAULT_TENANT: 256}
 
 
 def test_room_follows_weights_unless_it_is_given() -> None:
@@ -65,7 +65,7 @@ def test_room_follows_weights_unless_it_is_given() -> None:
         TenantConfig(name="c", max_waiting=7),
         TenantConfig(name="d", weight=1e-6),
     )
-    assert TenancyConfig(tenants=tenants).bounds(10) == {"a": 5, "b": 1, "c": 7, "d": 1}
+    assert TenancyConfig(tenants=tenants).compute_bounds(10) == {"a": 5, "b": 1, "c": 7, "d": 1}
 
 
 def test_bucket_by_hand() -> None:

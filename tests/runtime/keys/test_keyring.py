@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.identity import OwnKey, curve_key, new_seed
+from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed
 from drlctl.runtime.keys.keyring import CHECK_S, ROLES, Keyring, make_keys
 from tests.keys import allow, revoke
 from tests.runtime.live_helpers import wait_until
 
-OTHER = OwnKey(new_seed()).public
+OTHER = OwnKey(generate_seed()).public
 
 
 @pytest.fixture
@@ -26,19 +26,19 @@ def folder(tmp_path: Path) -> Path:
 def test_a_running_process_notices_changes(folder: Path) -> None:
     """An allowed key has its roles, and a revoked one is unknown."""
     ring = Keyring(folder)
-    assert ring.holder(curve_key(OTHER)) is None
+    assert ring.find_holder(derive_curve_key(OTHER)) is None
     allow(folder, "edge", OTHER, ("peer",))
-    wait_until(lambda: ring.holder(curve_key(OTHER)) is not None, "the key to be known", 10 * CHECK_S)
-    assert ring.holder(curve_key(OTHER)).roles == ("peer",)  # type: ignore[union-attr]
+    wait_until(lambda: ring.find_holder(derive_curve_key(OTHER)) is not None, "the key to be known", 10 * CHECK_S)
+    assert ring.find_holder(derive_curve_key(OTHER)).roles == ("peer",)  # type: ignore[union-attr]
     revoke(folder, "edge")
-    wait_until(lambda: ring.holder(curve_key(OTHER)) is None, "the key to be revoked", 10 * CHECK_S)
+    wait_until(lambda: ring.find_holder(derive_curve_key(OTHER)) is None, "the key to be revoked", 10 * CHECK_S)
 
 
 def test_the_own_key_may_do_everything(folder: Path) -> None:
     """So one key on several hosts of one person is enough, even if the list is damaged."""
     (folder / "allowed.json").write_text("[{]")
     ring = Keyring(folder)
-    own = ring.holder(ring.own.curve_public)
+    own = ring.find_holder(ring.own.curve_public)
     assert own is not None
     assert own.roles == ROLES
 
@@ -47,7 +47,7 @@ def test_a_damaged_list_allows_nobody(folder: Path) -> None:
     """Whatever it contained."""
     allow(folder, "edge", OTHER, ("peer",))
     (folder / "allowed.json").write_text((folder / "allowed.json").read_text().replace(OTHER, OTHER[:-1]))
-    assert Keyring(folder).holder(curve_key(OTHER)) is None
+    assert Keyring(folder).find_holder(derive_curve_key(OTHER)) is None
 
 
 def test_files_are_secret(folder: Path) -> None:

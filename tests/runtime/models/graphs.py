@@ -7,7 +7,7 @@ import onnx
 from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import trial_session
+from drlctl.runtime.models.graph.trial import open_trial_session
 
 CHANNELS, SIDE = 4, 6
 SHAPE = (1, CHANNELS, SIDE, SIDE)
@@ -80,7 +80,7 @@ def chain_of_blocks(blocks: int, exits: tuple[int, ...] = (), *, seed: int = 0, 
 
 def run(model: onnx.ModelProto, tensors: list[np.ndarray]) -> list[np.ndarray]:
     """Run a model in ONNX Runtime."""
-    session = trial_session(model)
+    session = open_trial_session(model)
     names = [value.name for value in session.get_inputs()]
     outputs: list[np.ndarray] = session.run(None, dict(zip(names, tensors, strict=True)))
     return outputs

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.models.learn.train import one_thread, seeded, train_network
+from drlctl.runtime.models.learn.train import train_network, use_one_thread, use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
 
 SIDE = 12
@@ -75,12 +75,12 @@ def random_norms(network: nn.Module) -> nn.Module:
 
 def train_seeded(network: nn.Module, examples: Examples, spec: FitSpec, **options: Any) -> None:
     """`train_network` with the specification's seed."""
-    with seeded(spec.seed):
+    with use_seed(spec.seed):
         train_network(network, examples, spec, **options)
 
 
 def exit_accuracies(network: nn.Module, examples: Examples) -> list[float]:
     """The accuracy of each exit."""
-    with one_thread(), torch.inference_mode():
+    with use_one_thread(), torch.inference_mode():
         logits = network.eval()(torch.from_numpy(examples.array[:, 0]))
     return [float((each.argmax(1).numpy() == examples.labels).mean()) for each in logits]

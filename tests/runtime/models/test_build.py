@@ -19,8 +19,8 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
-from drlctl.runtime.models.learn.export import in_pytorch
-from drlctl.runtime.models.learn.trained_network import trained_network
+from drlctl.runtime.models.learn.export import wrap_torch_module
+from drlctl.runtime.models.learn.trained_network import load_or_train_network
 from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 
 HEAVY = ("torch", "onnx", "onnxscript", "sklearn")
@@ -69,10 +69,10 @@ def test_the_cached_digits_have_the_network_and_data_of_this_code(digits_model: 
     spec = ZOO["digits-cnn"]
     classes, splits = examples_of(spec)
     np.testing.assert_array_equal(load_examples(digits_model, "test").images, splits["test"].images)
-    network = trained_network(spec, len(classes), splits["train"], digits_model / TRAINED_NAME, lambda _: None)
+    network = load_or_train_network(spec, len(classes), splits["train"], digits_model / TRAINED_NAME, lambda _: None)
     inputs = splits["test"].inputs(0)
     engine = Engine(digits_model)
-    for exit, expected in enumerate(in_pytorch(network)(inputs).values()):
+    for exit, expected in enumerate(wrap_torch_module(network)(inputs).values()):
         (logits,) = engine.run("fp32", 0, engine.manifest.exit_ends[exit], exit, inputs)
         np.testing.assert_allclose(logits, expected, atol=1e-3)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
-from drlctl.runtime.artifacts.manifest import segment_key
+from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.inference.engine import Engine
 
 VARIANTS = ("fp32", "int8")
@@ -59,8 +59,8 @@ def test_head_alone_completes_a_body(engine: Engine, digits_model: Path, variant
 def test_every_segment_exists(engine: Engine) -> None:
     """Both variants have all segments, with and without exits."""
     stages = range(EXIT_ENDS[-1] + 1)
-    keys = {segment_key(i, j, None) for j in stages for i in range(j)}
-    keys |= {segment_key(i, end, exit) for exit, end in enumerate(EXIT_ENDS) for i in range(end + 1)}
+    keys = {name_segment(i, j, None) for j in stages for i in range(j)}
+    keys |= {name_segment(i, end, exit) for exit, end in enumerate(EXIT_ENDS) for i in range(end + 1)}
     assert engine.manifest.exit_ends == EXIT_ENDS
     assert {name: set(info.segments) for name, info in engine.manifest.variants.items()} == dict.fromkeys(VARIANTS, keys)
 
@@ -68,8 +68,8 @@ def test_every_segment_exists(engine: Engine) -> None:
 def test_cut_sizes(engine: Engine) -> None:
     """Both variants have the same raw input, and int8 activations have a quarter of fp32's bytes."""
     fp32, int8 = (engine.manifest.variants[name] for name in VARIANTS)
-    assert fp32.cut_bytes(0) == int8.cut_bytes(0) == 4096
-    assert [4 * int8.cut_bytes(cut) for cut in range(1, 8)] == [fp32.cut_bytes(cut) for cut in range(1, 8)]
+    assert fp32.count_cut_bytes(0) == int8.count_cut_bytes(0) == 4096
+    assert [4 * int8.count_cut_bytes(cut) for cut in range(1, 8)] == [fp32.count_cut_bytes(cut) for cut in range(1, 8)]
     assert int8.size_bytes < fp32.size_bytes / 2
 
 
@@ -102,4 +102,4 @@ def test_every_stage_and_head_has_a_reference_time(engine: Engine) -> None:
         assert min(info.stage_reference_s) > 0
         assert min(info.head_reference_s) > 0
         whole_s = sum(info.stage_reference_s) + info.head_reference_s[2]
-        assert engine.manifest.reference_s(variant, 0, 7, 2) == pytest.approx(whole_s)
+        assert engine.manifest.sum_reference_s(variant, 0, 7, 2) == pytest.approx(whole_s)

@@ -17,12 +17,12 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.added.fitted_spec import fitted_spec
+from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_own, build_version, ensure_model
-from drlctl.runtime.models.building.fitted_labels import AGREEMENT, renumbered
-from drlctl.runtime.models.learn.train import seeded
+from drlctl.runtime.models.building.fitted_labels import AGREEMENT, renumber_labels
+from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.registry import register
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -122,17 +122,17 @@ def test_a_built_model_keeps_its_exits_and_variants(pictures: Path, tmp_path: Pa
 def test_labels_follow_the_names_of_their_classes() -> None:
     """A class without examples may be missing among the new ones, but no other."""
     splits = {"test": Examples(images=np.zeros((3, 1, 1)), labels=np.array([2, 0, 2]))}
-    same = renumbered(splits, ("a", "b", "c"), ("c", "x", "a"))
+    same = renumber_labels(splits, ("a", "b", "c"), ("c", "x", "a"))
     assert same is not None
     assert same["test"].labels.tolist() == [0, 2, 0]
-    assert renumbered(splits, ("a", "b", "c"), ("a", "b")) is None
+    assert renumber_labels(splits, ("a", "b", "c"), ("a", "b")) is None
 
 
 def test_only_layers_of_logits_are_resized() -> None:
     """The state dict of a network with other classes loads, and one with another hidden layer still fails."""
 
     def network(num_hidden: int, num_classes: int) -> nn.Module:
-        with seeded(0):
+        with use_seed(0):
             return nn.Sequential(nn.Linear(4, num_hidden), nn.Linear(num_hidden, num_classes, bias=False))
 
     resized = network(8, 10)
@@ -147,4 +147,4 @@ def test_an_onnx_file_takes_no_weights() -> None:
     """The error says how to add the network instead."""
     spec = ModelSpec(name="file", graph="file.onnx", input=TensorSpec(shape=SHAPE, dtype="float32"), variants=("fp32",))
     with pytest.raises(InvalidModel, match="add its PyTorch network"):
-        fitted_spec(spec, Path("new.safetensors"), ("a", "b"))
+        make_fitted_spec(spec, Path("new.safetensors"), ("a", "b"))

@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.files import write_json
-from drlctl.runtime.models.registry import find_spec, names, register
+from drlctl.runtime.models.registry import find_spec, list_names, register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 OWN = msgspec.structs.replace(ZOO["resnet"], name="own@pictures")
@@ -20,7 +20,7 @@ def test_registered_is_found(tmp_path: Path) -> None:
     """A registered specification is found by its name, and a later one replaces it."""
     register(OWN, tmp_path)
     assert find_spec(OWN.name, tmp_path) == OWN
-    assert names(tmp_path) == [*sorted(ZOO), OWN.name]
+    assert list_names(tmp_path) == [*sorted(ZOO), OWN.name]
     later = msgspec.structs.replace(OWN, max_stages=3)
     register(later, tmp_path)
     assert find_spec(OWN.name, tmp_path) == later

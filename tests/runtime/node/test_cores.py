@@ -62,7 +62,7 @@ def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None
     assert ([(run.worker, run.is_alone) for run in (first, second)], waiting) == ([(0, True), (1, False)], [])
     backlogs_s = [message.queue[0] for out in outs for message in sent(out, "down") if isinstance(message, Ack)]
     assert backlogs_s == pytest.approx(
-        np.array([0, 1, 1.5]) * edge.node.scheduler.expected_s(edge.node.models.find("tiny"), work(0, 0.0, WHOLE, 0).message.decision)
+        np.array([0, 1, 1.5]) * edge.node.scheduler.estimate_s(edge.node.models.find("tiny"), work(0, 0.0, WHOLE, 0).message.decision)
     )
     out = edge.handle(done(second, 1.01))
     assert [(type(message), message.request_id) for message in sent(out, "down")] == [(Result, 1)]
@@ -112,7 +112,7 @@ def test_a_tenant_has_only_its_share_of_that_memory() -> None:
     assert [is_refused(number, "large", 1.0) for number in range(4)] == [False, False, False, True]
     assert [is_refused(4, "small", 1.0), is_refused(5, "", 1.0)] == [False, True]
     edge.handle(tick(3.0))
-    assert [edge.node.pipeline.usage.of(name).num_bytes for name in tenancy.names] == [0, 0], "their deadlines have passed"
+    assert [edge.node.pipeline.usage.get_usage(name).num_bytes for name in tenancy.names] == [0, 0], "their deadlines have passed"
 
 
 @pytest.mark.timed
@@ -155,8 +155,8 @@ def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monke
     assert len(shared._sessions) == 5 + 1, "five stages and the whole network"
     for weights in shared._weights["fp32"].by_name.values():
         weights.update_inplace(np.zeros_like(weights.numpy()))
-    twin = shared.threaded("fp32")
-    assert (plain.threaded("fp32"), twin.num_threads) == (None, 2)
+    twin = shared.get_threaded("fp32")
+    assert (plain.get_threaded("fp32"), twin.num_threads) == (None, 2)
     with ThreadPoolExecutor(4) as threads:
         for one in (shared, twin):
             found = list(threads.map(lambda example, one=one: one.run("fp32", 0, 5, 1, example), examples))
@@ -178,4 +178,4 @@ def test_threads_are_used_while_they_are_faster() -> None:
 
 def test_the_defaults_follow_the_host_unless_a_tier_is_emulated() -> None:
     configs = (TierConfig(), TierConfig(cores=2), TierConfig(threads=1), TierConfig(slowdown=2), TierConfig(slowdown=2, cores=3))
-    assert [(config.cores_on(16), config.threads_on(16)) for config in configs] == [(16, 4), (2, 2), (16, 1), (1, 1), (3, 1)]
+    assert [(config.choose_cores(16), config.choose_threads(16)) for config in configs] == [(16, 4), (2, 2), (16, 1), (1, 1), (3, 1)]

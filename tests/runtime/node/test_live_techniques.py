@@ -12,7 +12,7 @@ import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
-from drlctl.runtime.inference.early_exit import normalised_entropy
+from drlctl.runtime.inference.early_exit import compute_normalised_entropy
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
@@ -71,7 +71,7 @@ def images(model_dir: Path) -> np.ndarray:
 
 def entropy_of(engine: Engine, variant: str, exit: int, image: np.ndarray) -> float:
     (logits,) = engine.run(variant, 0, engine.manifest.exit_ends[exit], exit, [image])
-    return float(normalised_entropy(logits[0]))
+    return float(compute_normalised_entropy(logits[0]))
 
 
 def decision(cuts: tuple[int, int], variant: str = "fp32", exit: int = 2, codec: str = "identity", early_exit: bool = False) -> Decision:

@@ -20,7 +20,7 @@ from drlctl.runtime.messages import (
     StatusQuery,
     StatusReport,
     Work,
-    client_of,
+    extract_client,
 )
 from drlctl.runtime.protocol.events import CutOff, Note, RestartLinks, Send, Undelivered
 from tests.runtime.protocol_helpers import (
@@ -137,7 +137,7 @@ def test_backlog_counts_waiting_work_and_the_rest_of_the_running() -> None:
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 3), 0))
     edge.handle(work(2, 1.0, (0, 3), 0))
-    own = edge.node.telemetry(1.01)[0]
+    own = edge.node.collect_telemetry(1.01)[0]
     assert own.backlog_s == pytest.approx(0.052)
     assert own.num_waiting == 1
 
@@ -186,9 +186,9 @@ def test_an_episode_drops_delayed_messages() -> None:
     edge = make_node()
     (passed_up,) = [item for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1)) if isinstance(item, Send) and item.target == "up"]
     drop, *others = edge.handle(start_episode(1, 1.1))
-    assert drop == RestartLinks(client=client_of(passed_up.request_id), seed=1, zero_s=1.6, below=b"client")
+    assert drop == RestartLinks(client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, below=b"client")
     assert [type(message) for message in sent(others, "up")] == [StartEpisode, Ping]
-    assert {client_of(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}
+    assert {extract_client(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}
 
 
 def test_requests_of_a_silent_upstream_node_fail() -> None:
@@ -276,10 +276,10 @@ def test_only_upstream_nodes_can_answer(message: Message) -> None:
     edge = make_node()
     edge.handle(start_episode(2, 0.9))
     edge.handle(work(1, 1.0, (0, 0), 0))
-    known = edge.node.telemetry(1.1)
+    known = edge.node.collect_telemetry(1.1)
     tensors = [LOGITS] if isinstance(message, Result) else []
     assert edge.handle(received(message, tensors, at_s=1.1, peer=b"stranger")) == []
-    assert edge.node.telemetry(1.1) == known
+    assert edge.node.collect_telemetry(1.1) == known
     assert edge.node.counters["unexpected"] == 1
     answer = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
     assert isinstance(only(sent(answer, "down"), Result), Result)

@@ -72,7 +72,7 @@ def serving(config: NodeConfig, policies: PolicyStore | None = None) -> Iterator
 @pytest.fixture
 def outside(context: Context) -> Iterator[Router]:
     """A peer that is connected to the node."""
-    router = context.router()
+    router = context.open_router()
     yield router
     router.close()
 
@@ -93,7 +93,7 @@ def hear(router: Router, kind: type[Message]) -> tuple[bytes, Message]:
 
 def test_a_closed_socket_has_no_messages(context: Context, outside: Router) -> None:
     """A closed socket has no messages, even if a poll listed it before."""
-    dealer = context.dealer(outside.address)
+    dealer = context.open_dealer(outside.address)
     dealer.close()
     assert dealer.recv() is None
 

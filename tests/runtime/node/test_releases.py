@@ -150,7 +150,7 @@ def test_the_device_computes_a_version_that_the_edge_lacks(others: tuple[str, ..
 
 def test_an_edge_keeps_a_version_while_a_late_device_needs_it() -> None:
     edge = edge_with_both()
-    assert edge.node.telemetry(1.0)[0].other_versions == (NEW.version,)
+    assert edge.node.collect_telemetry(1.0)[0].other_versions == (NEW.version,)
     second(edge, 1.0)
     assert sent(tell(edge, Rollout(present=SECOND)), "controller")[0].release.present == 2
     for number in range(1, 4):

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Submit, Work, client_of, local_id, request_id_of
+from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Submit, Work, extract_client, extract_request_id, make_local_id
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
-from drlctl.runtime.transport.session import session_ids
+from drlctl.runtime.transport.session import make_session_ids
 from tests.runtime.protocol_helpers import decision
 
 ASKS: list[Callable[[int], object]] = [
@@ -33,7 +33,7 @@ def test_ids_of_probes_and_transfers_are_none_of_requests(ask: Callable[[int], o
 
 def test_sessions_have_ids_of_their_own() -> None:
     """Two sessions have different ids, whose low bits count from 0."""
-    first, second = ([next(ids) for _ in range(100)] for ids in (session_ids(), session_ids()))
+    first, second = ([next(ids) for _ in range(100)] for ids in (make_session_ids(), make_session_ids()))
     assert not set(first) & set(second)
     for ids in (first, second):
         assert [request_id % (1 << REQUEST_ID_BITS) for request_id in ids] == list(range(100))
@@ -43,7 +43,7 @@ def test_sessions_have_ids_of_their_own() -> None:
 @given(client=st.integers(0, 2**12 - 1), request_id=st.integers(0, NUM_REQUEST_IDS - 1), other=st.integers(1, 2**40))
 def test_node_ids_tell_clients_and_transfers_apart(client: int, request_id: int, other: int) -> None:
     """A node's internal id contains the client and the original id."""
-    own = local_id(client, request_id)
-    assert (client_of(own), request_id_of(own)) == (client, request_id)
+    own = make_local_id(client, request_id)
+    assert (extract_client(own), extract_request_id(own)) == (client, request_id)
     assert own < 2**63
-    assert client_of(-other) == client_of(NUM_REQUEST_IDS - 1 + other) == NOBODY
+    assert extract_client(-other) == extract_client(NUM_REQUEST_IDS - 1 + other) == NOBODY

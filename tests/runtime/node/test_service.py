@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.cache import CacheConfig, question_of
+from drlctl.runtime.inference.cache import CacheConfig, make_question
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint
 from drlctl.runtime.inference.cache.pages import read_page, write_page
 from drlctl.runtime.inference.cache.results import StoredAnswer
@@ -21,7 +21,7 @@ from drlctl.runtime.protocol.reuse.result_cache import RequestCache
 from tests.runtime.faults.messages import mutated
 from tests.runtime.protocol_helpers import LOGITS, decision, make_identity, received, sent, server_of, tiny_manifest
 
-QUESTION = question_of(tiny_manifest(), decision((0, 3)), tenant="")
+QUESTION = make_question(tiny_manifest(), decision((0, 3)), tenant="")
 
 
 def answer(number: int, **changes: object) -> StoredAnswer:
@@ -39,7 +39,7 @@ def test_a_move_does_not_extend_the_life_of_an_answer() -> None:
     target = cache()
     for one in read_page(write_page([answer(1, left_s=1e6), answer(2, left_s=5.0)])[0].tobytes()):
         assert target.adopt(one, 100.0)
-    assert [[one.left_s for one in target.since(0, at_s)] for at_s in (104.0, 105.0, 160.0)] == [[56.0, 1.0], [55.0], []]
+    assert [[one.left_s for one in target.list_since(0, at_s)] for at_s in (104.0, 105.0, 160.0)] == [[56.0, 1.0], [55.0], []]
 
 
 @pytest.mark.parametrize(

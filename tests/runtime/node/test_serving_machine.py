@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, segment_key
+from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, name_segment
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, LinkView, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
@@ -29,8 +29,8 @@ def open_manifest() -> Manifest:
     """The small manifest with a dynamic batch axis and calibrated thresholds."""
     manifest = make.tiny_manifest()
     segments = {
-        segment_key(*segment): SegmentFile(path="x", sha256="", num_bytes=0, any_batch=True)
-        for segment in manifest.segments(early_exit=True)
+        name_segment(*segment): SegmentFile(path="x", sha256="", num_bytes=0, any_batch=True)
+        for segment in manifest.list_segments(early_exit=True)
     }
     variant = msgspec.structs.replace(manifest.variants["fp32"], segments=segments, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5))
     return msgspec.structs.replace(manifest, variants={"fp32": variant})
@@ -132,7 +132,7 @@ def test_one_tenant_takes_all() -> None:
     """By default, requests with any tenant name are served, and there are no reports by tenant."""
     edge = make_edge(batching=BatchingConfig())
     assert len(runs(edge.handle(work(1, tenant="anybody")))) == 1
-    assert edge.node.telemetry(1.0)[0].tenants == ()
+    assert edge.node.collect_telemetry(1.0)[0].tenants == ()
 
 
 def test_work_goes_up_with_its_tenant() -> None:
@@ -153,7 +153,7 @@ def test_tenants_are_refused_and_reported_by_name() -> None:
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(3, tenant="b")))] == [(3, "overload")]
     assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(4, tenant="c")))] == [(4, "bad_input")]
     assert (edge.node.counters["refused_tenant_full"], edge.node.counters["refused_unknown_tenant"]) == (1, 1)
-    lanes = edge.node.telemetry(1.0)[0].tenants
+    lanes = edge.node.collect_telemetry(1.0)[0].tenants
     assert [(lane.tenant, lane.num_waiting) for lane in lanes] == [("a", 0), ("b", 1)]
     assert [lane.backlog_s for lane in lanes] == pytest.approx([0.0, 0.031])
 
@@ -172,14 +172,14 @@ def test_the_least_time_above_by_hand() -> None:
     up = Connection(period_s=0.1, timeout_s=1.0)
     identity = msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0))
     scheduler, tiny = Scheduler(identity, Peers(up)), HostedModels([make.tiny_manifest()]).find("tiny")
-    assert scheduler.computing_above_s(tiny, decision((1, 2)), up) == [0.0, 0.0]
+    assert scheduler.estimate_work_above_s(tiny, decision((1, 2)), up) == [0.0, 0.0]
     nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
-    assert scheduler.computing_above_s(tiny, decision((1, 2)), up) == pytest.approx([1.5 * 0.01, 2 * 0.011])
-    assert scheduler.time_above_s(tiny, decision((1, 2)), up) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
-    assert scheduler.time_above_s(tiny, decision((0, 3)), up) == pytest.approx(1.5 * 0.031 + 0.01)
-    assert scheduler.time_above_s(tiny, decision((3, 3)), up) == 0.0
+    assert scheduler.estimate_work_above_s(tiny, decision((1, 2)), up) == pytest.approx([1.5 * 0.01, 2 * 0.011])
+    assert scheduler.estimate_time_above_s(tiny, decision((1, 2)), up) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
+    assert scheduler.estimate_time_above_s(tiny, decision((0, 3)), up) == pytest.approx(1.5 * 0.031 + 0.01)
+    assert scheduler.estimate_time_above_s(tiny, decision((3, 3)), up) == 0.0
 
 
 def test_telemetry_of_tenants_passes_through() -> None:
@@ -187,7 +187,7 @@ def test_telemetry_of_tenants_passes_through() -> None:
     edge = make_edge()
     lanes = (TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)
     edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", tenants=lanes),)), at_s=1.0, source="up"))
-    assert edge.node.telemetry(1.0)[1].tenants == lanes
+    assert edge.node.collect_telemetry(1.0)[1].tenants == lanes
 
 
 def make_sharing_device() -> DeviceMachine:

@@ -49,7 +49,7 @@ def test_nodes_send_their_version() -> None:
     (observation,) = sent(device.handle(submit(2, 1.0)), "down")
     (further,) = sent(make_node().handle(work(1, 1.0, (0, 0), 0)), "up")
     assert [getattr(message, "version", "") for message in (up, observation, further)] == [OWN] * 3
-    assert device.node.telemetry(1.0)[0].versions == {"tiny": OWN}
+    assert device.node.collect_telemetry(1.0)[0].versions == {"tiny": OWN}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 from drlctl.runtime.profiling.profile import Profile, StagesCost
 from drlctl.runtime.profiling.tables.answers import make_answers
-from drlctl.runtime.profiling.tables.assemble import merge_blocks, profile_from_tables
+from drlctl.runtime.profiling.tables.assemble import build_table_profile, merge_blocks
 from drlctl.runtime.profiling.tables.config import TableConfig, load_tables
 from drlctl.runtime.profiling.tables.measured import ExitShares
 
@@ -27,7 +27,7 @@ edge,2,0.03,8,,,1
 def read(folder: Path, text: str, **config: object) -> Profile:
     """The profile of a table with this text."""
     (folder / "net.csv").write_text(text, encoding="utf-8")
-    return profile_from_tables([TableConfig(file=str(folder / "net.csv"), **config)])  # type: ignore[arg-type]
+    return build_table_profile([TableConfig(file=str(folder / "net.csv"), **config)])  # type: ignore[arg-type]
 
 
 def test_the_documented_form(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_the_documented_form(tmp_path: Path) -> None:
     assert info.stage_s == {"device": (0.2, 0.3), "edge": (0.02, 0.03), "cloud": ()}
     assert info.cut_bytes == (1000, 400, 8)
     assert info.accuracy["test"] == (0.6, 0.8)
-    assert profile.exits_taken("fp32", "test").mean() == 0.5
+    assert profile.read_exits_taken("fp32", "test").mean() == 0.5
     assert info.joules((1, 2), 2) == 2 + 1
     assert info.can_run((1, 2), 2)
     assert not info.can_run((1, 1), 2)  # block 2 would run in the cloud
@@ -169,11 +169,11 @@ def test_portend(tmp_path: Path) -> None:
             file.write(text)
     (tmp_path / "intermediate_data.txt").write_text("---- Net DATA\n {0: torch.Size([1, 3, 2, 2]), 1: torch.Size([1, 5])}")
     config = TableConfig(file=str(tmp_path / "partition_latency.csv.gz"), tiers={"device": "pi", "edge": "pc"}, exits=(1,), threshold=0.1)
-    profile = profile_from_tables([config])
+    profile = build_table_profile([config])
     info = profile.variants["fp32"]
     assert info.stage_s == {"device": (0.01, 0.01), "edge": (0.01, 0.01), "cloud": ()}
     assert info.cut_bytes[:2] == (12 * 4 + 871, 5 * 4 + 871)
-    assert (info.accuracy["test"], profile.exits_taken("fp32", "test").mean()) == ((0.6, 0.8), 0.5)
+    assert (info.accuracy["test"], profile.read_exits_taken("fp32", "test").mean()) == ((0.6, 0.8), 0.5)
     for name, damaged, message in (
         ("exit_rates", exits.replace("[1, 2]", "[]"), "line 4, column 'exit_partition'"),
         ("partition_latency", latencies.replace("10,10,99", ",,"), "line 2: expected a time"),
@@ -181,14 +181,14 @@ def test_portend(tmp_path: Path) -> None:
         whole = (tmp_path / f"{name}.csv.gz").read_bytes()
         (tmp_path / f"{name}.csv.gz").write_bytes(gzip.compress(damaged.encode()))
         with pytest.raises(InvalidTable, match=message):
-            profile_from_tables([config])
+            build_table_profile([config])
         (tmp_path / f"{name}.csv.gz").write_bytes(whole)
 
 
 def test_a_file_that_describes_tables(tmp_path: Path) -> None:
     (tmp_path / "net.csv").write_text(TABLE, encoding="utf-8")
     (tmp_path / "net.toml").write_text('[[tables]]\nfile = "net.csv"\nmodel = "mine"\n', encoding="utf-8")
-    assert profile_from_tables(load_tables(tmp_path / "net.toml")).model == "mine"
+    assert build_table_profile(load_tables(tmp_path / "net.toml")).model == "mine"
     (tmp_path / "net.toml").write_text('[[tables]]\nfile = "net.csv"\nmodell = "mine"\n', encoding="utf-8")
     with pytest.raises(InvalidConfig, match="did you mean 'model'"):
         load_tables(tmp_path / "net.toml")

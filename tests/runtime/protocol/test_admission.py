@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.protocol.admission import CURRENT_S, USABLE_SLACK, Pace, refusal_if_late
+from drlctl.runtime.protocol.admission import CURRENT_S, USABLE_SLACK, Pace, refuse_if_late
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from drlctl.runtime.protocol.admission import CURRENT_S, USABLE_SLACK, Pace, ref
 )
 def test_a_request_may_wait_for_most_of_its_slack(wait_s: float, needed_s: float, left_s: float, reason: str | None) -> None:
     """A request is refused if it would wait for nearly all its slack, or cannot be in time at all."""
-    refusal = refusal_if_late(wait_s, needed_s, left_s)
+    refusal = refuse_if_late(wait_s, needed_s, left_s)
     assert (refusal.reason if refusal is not None else None) == reason
 
 
@@ -28,16 +28,16 @@ def test_a_slow_host_is_noticed_and_a_stall_is_not() -> None:
     pace = Pace()
     for number in range(30):
         pace.add(0.03, 0.01, 0.03 * number)
-    assert pace.expected(0.9) == pytest.approx(3.0, rel=0.05)
+    assert pace.estimate(0.9) == pytest.approx(3.0, rel=0.05)
     pace.add(100.0, 0.01, 0.9)
-    assert pace.expected(0.9) < 4.0
+    assert pace.estimate(0.9) < 4.0
 
 
 def test_a_fast_host_is_known_after_one_computation() -> None:
     """One short computation suffices, so that requests which fit are not refused because the model was built on a slow host."""
     pace = Pace(is_fixed=False)
     pace.add(0.01, 0.1, 5.0)
-    assert pace.least(5.0) == pytest.approx(0.1)
+    assert pace.estimate_least(5.0) == pytest.approx(0.1)
 
 
 def test_old_measurements_refuse_nothing() -> None:
@@ -45,8 +45,8 @@ def test_old_measurements_refuse_nothing() -> None:
     for is_fixed in (True, False):
         pace = Pace(is_fixed)
         pace.add(0.05, 0.01, 1.0)
-        assert pace.least(1.0) > 1.0
-        assert pace.least(1.1 + CURRENT_S) == is_fixed
+        assert pace.estimate_least(1.0) > 1.0
+        assert pace.estimate_least(1.1 + CURRENT_S) == is_fixed
 
 
 def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_ever_was() -> None:
@@ -54,4 +54,4 @@ def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_e
     pace.assume(1.0)
     pace.assume(10.0)
     pace.add(0.05, 0.1, 1.0)
-    assert pace.expected(1.0) == pytest.approx(0.9)
+    assert pace.estimate(1.0) == pytest.approx(0.9)

@@ -115,7 +115,7 @@ def test_an_episode_drops_its_own_clients_requests_only() -> None:
     edge.handle(work(2, 1.0, (0, 3), 0, peer=B))
     out = edge.handle(start(B, 1.1))
     (begun,) = [message for message in sent(out, "up") if isinstance(message, StartEpisode)]
-    assert edge.node.telemetry(1.1)[0].num_waiting == 0
+    assert edge.node.collect_telemetry(1.1)[0].num_waiting == 0
     assert sent(cloud.handle(received(begun, at_s=1.1, peer=b"edge")), "down") == [EpisodeStarted(seed=1, client=begun.client)]
     done = cloud.handle(computed(1, 1.0, 1.2, [LOGITS]))
     assert runs(done) == [], "B's request waited in the cloud"
@@ -196,7 +196,7 @@ def test_upstream_nodes_distinguish_equal_ids() -> None:
 
 def pong_of(node: Machine) -> object:
     """The report of an idle node."""
-    return make_node("edge").node.pong(0, 0.9)
+    return make_node("edge").node.make_pong(0, 0.9)
 
 
 # ---------------------------------------------------------------- controllers

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from drlctl.runtime.keys.identity import OwnKey, new_seed, with_key
+from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role, make_keys
 from drlctl.runtime.messages import (
     CacheQuery,
@@ -40,7 +40,7 @@ SUBMIT = Submit(request_id=1, model="m", deadline_s=1.0)
 WORK = Work(request_id=1, decision=DECISION, stage=0, budget_s=1.0)
 START = FitStart(request_id=1, job=FitJob(name="j"), role="client")
 DECIDED = Decided(request_id=1, decision=DECISION)
-KEYS = {name: OwnKey(new_seed()).public for name in ("device", "device-1", "boss")}
+KEYS = {name: OwnKey(generate_seed()).public for name in ("device", "device-1", "boss")}
 
 
 @pytest.fixture(scope="module")
@@ -83,20 +83,20 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
 def test_each_message_needs_a_role(keyring: Keyring, message: Message, roles: set[Role]) -> None:
     """The role belongs to the key of the sender."""
     rules = permissions(keyring)
-    assert {role for role in get_args(Role) if not rules.refusal("down", message, holder(role))} == roles
-    assert rules.refusal("down", message, None)
-    assert not permissions(None).refusal("down", message, None), "without keys the sender is a process of this host"
+    assert {role for role in get_args(Role) if not rules.find_refusal("down", message, holder(role))} == roles
+    assert rules.find_refusal("down", message, None)
+    assert not permissions(None).find_refusal("down", message, None), "without keys the sender is a process of this host"
 
 
 def test_nodes_above_and_controllers_only_answer(keyring: Keyring) -> None:
     """With and without keys."""
     for rules in (permissions(keyring), permissions(None)):
-        assert [bool(rules.refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [
+        assert [bool(rules.find_refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [
             True,
             False,
         ]
-        assert all(rules.refusal(source, message, None) for source in ("controller", "up") for message in (START, SUBMIT))  # type: ignore[arg-type]
-        assert not rules.refusal("up", Pong(sequence=1, nodes=()), None)
+        assert all(rules.find_refusal(source, message, None) for source in ("controller", "up") for message in (START, SUBMIT))  # type: ignore[arg-type]
+        assert not rules.find_refusal("up", Pong(sequence=1, nodes=()), None)
 
 
 CLAIMS = (
@@ -111,21 +111,21 @@ CLAIMS = (
 @pytest.mark.parametrize("message", CLAIMS, ids=lambda value: type(value).__name__)
 def test_nobody_trains_under_the_name_of_another(keyring: Keyring, message: Message) -> None:
     """An edge knows the keys of its devices. The cloud knows those of edges, which speak for their devices."""
-    assert not permissions(keyring).refusal("down", message, holder("peer", name="device"))
-    assert "device" in permissions(keyring).refusal("down", message, holder("peer", name="device-1"))
-    assert permissions(keyring, "cloud").refusal("down", message, holder("peer", name="edge")), "device has a key of its own here"
+    assert not permissions(keyring).find_refusal("down", message, holder("peer", name="device"))
+    assert "device" in permissions(keyring).find_refusal("down", message, holder("peer", name="device-1"))
+    assert permissions(keyring, "cloud").find_refusal("down", message, holder("peer", name="edge")), "device has a key of its own here"
     if isinstance(message, Join):
         unknown = Join(job="j", client="device-7", num_examples=1)
-        assert not permissions(keyring, "cloud").refusal("down", unknown, holder("peer", name="edge"))
-        assert permissions(keyring).refusal("down", unknown, holder("peer", name="edge"))
+        assert not permissions(keyring, "cloud").find_refusal("down", unknown, holder("peer", name="edge"))
+        assert permissions(keyring).find_refusal("down", unknown, holder("peer", name="edge"))
 
 
 def test_an_edge_is_trusted_by_its_key(keyring: Keyring) -> None:
     """A node with keys cannot be led to a connection without them."""
     place = "tcp://127.0.0.1:1"
-    assert trusts_edge(keyring, with_key(place, keyring.own.public))
-    assert not any(trusts_edge(keyring, address) for address in (place, with_key(place, KEYS["device"]), with_key(place, "0" * 64)))
-    assert (trusts_edge(None, place), trusts_edge(None, with_key(place, keyring.own.public))) == (True, False)
+    assert trusts_edge(keyring, insert_key(place, keyring.own.public))
+    assert not any(trusts_edge(keyring, address) for address in (place, insert_key(place, KEYS["device"]), insert_key(place, "0" * 64)))
+    assert (trusts_edge(None, place), trusts_edge(None, insert_key(place, keyring.own.public))) == (True, False)
 
 
 def test_every_role_has_messages() -> None:

@@ -20,14 +20,14 @@ def add_facts(job: FitJob) -> FitJob:
     facts = ModelFacts(version="", input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"), outputs=exits)
     job = replace(job, facts=facts, data=replace(job.data, classes=tuple("0123456789")))
     weights, frozen = draw_first_weights(job)
-    num_trained = flat.num_trainable(make_job_network(job))
+    num_trained = flat.count_trainable(make_job_network(job))
     return replace(job, facts=replace(facts, num_trained=num_trained, num_parameters=weights.size, num_frozen=frozen.size))
 
 
 def draw_first_weights(job: FitJob) -> tuple[np.ndarray, np.ndarray]:
     """The trained and the frozen values of the job's network, for its seed."""
     network = make_job_network(job)
-    return flat.to_vector(network), flat.joined(flat.frozen(network))
+    return flat.to_vector(network), flat.join_tensors(flat.list_frozen(network))
 
 
 def make_prepare(job: FitJob, **fields: Any) -> Prepare:

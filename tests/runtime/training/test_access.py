@@ -19,7 +19,7 @@ from drlctl.runtime.models import networks
 from drlctl.runtime.models.networks import NETWORKS
 from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.training.access import TrainingAccess, access_for
+from drlctl.runtime.training.access import TrainingAccess, make_access
 
 NOT_FOR_JOBS = {"blocks", "cells", "factories", "pixels", "state_dicts"}
 """Layers and functions that networks share, and a network whose arguments name a file to read."""
@@ -96,7 +96,7 @@ def test_without_settings_there_are_the_projects_networks_and_digits() -> None:
 def test_nodes_that_are_started_for_jobs_allow_these_and_no_others() -> None:
     """The name of each path is the path itself."""
     jobs = (FitJob(data=DataSpec(source="a.npz")), FitJob(network=NetworkSpec(factory="mine:network")))
-    access = access_for(jobs)
+    access = make_access(jobs)
     assert [access.resolve(job) for job in jobs] == list(jobs)
     assert access.networks == ("mine:network",)
     assert set(access.data) == {"digits", "a.npz"}

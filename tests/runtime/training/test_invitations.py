@@ -33,7 +33,7 @@ def participant(keys: Path) -> Participant:
     allow(keys, "trainer", TRAINER.public, ("trainer",))
     allow(keys, "edge", EDGE.public, ("edge", "peer"))
     up = Connection(period_s=1.0, timeout_s=1e9)
-    up.heard(0.0)
+    up.note_message(0.0)
     down = Downstream()
     down.is_node(b"below", 0.0)
     ports = Ports(Identity(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)

@@ -18,16 +18,16 @@ from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, LocalSpec, Messag
 from drlctl.runtime.models.added.hub_architectures import transformers
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
-from drlctl.runtime.models.learn.trained_network import own_network
+from drlctl.runtime.models.learn.trained_network import make_own_network
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.common import parts
 from drlctl.runtime.training.common.checkpoint import read_trained
-from drlctl.runtime.training.common.minibatches import minibatch, step_seed
+from drlctl.runtime.training.common.minibatches import derive_step_seed, draw_minibatch
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Hardware, Prepare
-from drlctl.runtime.training.model import job_of_model, save_result
+from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.runtime.training.trainers import choose_hardware
 from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, in_sequence, paint_shops, plain_answers, plain_examples
 from tests.runtime.training.wires import wires
@@ -76,7 +76,7 @@ def shops(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]
 )
 def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_path: Path, changes: dict[str, Any]) -> None:
     """With every technique that takes own data. The state dict has the model's frozen layers, and the loss has fallen."""
-    job, start = job_of_model(replace(JOB, **changes))
+    job, start = build_model_job(replace(JOB, **changes))
     with wires(job, start=start, own=shops) as nodes:
         report = nodes.run()
     assert (report.phase, [record.round for record in report.records]) == ("done", [1, 2, 3, 4]), report.message
@@ -91,7 +91,7 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
         assert (after[name].num_right, after[name].loss) == pytest.approx(plain_answers(state, folder), abs=1e-4)
     assert after["device-0"].loss < plain_answers(load_file(tmp_path / "first"), shops["device-0"])[1]
     assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
-    added = own_network(find_spec("shades")).state_dict()
+    added = make_own_network(find_spec("shades")).state_dict()
     assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.freezes_layers
     assert torch.equal(state["body.1.running_mean"], added["body.1.running_mean"]) == job.freezes_layers
 
@@ -100,11 +100,11 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
 def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Path, optimiser: Literal["sgd", "adamw"]) -> None:
     """With batch normalisation, dropout and clients of different sizes. Only the order of examples and the seeds come from drlctl."""
     local = LocalSpec(optimiser=optimiser, learning_rate=0.01, weight_decay=0.1, batch_size=8, epochs=1)
-    job, start = job_of_model(replace(JOB, model="sequence", rounds=2, local=local))
+    job, start = build_model_job(replace(JOB, model="sequence", rounds=2, local=local))
     with wires(job, start=start, own=shops) as nodes:
         nodes.run()
     save_result(job, nodes.weights, start[1], tmp_path / "result")
-    state = own_network(find_spec("sequence")).state_dict()
+    state = make_own_network(find_spec("sequence")).state_dict()
     parts = [plain_examples(folder / "train") for folder in shops.values()]
     for number in range(job.rounds):
         total = dict.fromkeys(state, torch.zeros(()))
@@ -113,8 +113,8 @@ def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Pa
             network.load_state_dict(state)
             steps = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[optimiser](network.parameters(), lr=0.01, weight_decay=0.1)
             for step in range(number * (len(labels) // 8), (number + 1) * (len(labels) // 8)):
-                batch = torch.from_numpy(minibatch(len(labels), 8, client, step))
-                torch.manual_seed(step_seed(client, step))
+                batch = torch.from_numpy(draw_minibatch(len(labels), 8, client, step))
+                torch.manual_seed(derive_step_seed(client, step))
                 steps.zero_grad()
                 torch.autograd.backward(torch.nn.functional.cross_entropy(network(pictures[batch]), labels[batch]))
                 steps.step()
@@ -128,20 +128,20 @@ def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Pa
 def test_split_learning_of_a_model_gives_the_weights_of_fedavg(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.nn.Dropout, "forward", lambda _, values: values)  # the two draw other masks
     data = replace(OWN, source=str(shops["device-0"]), partition="iid")
-    job, start = job_of_model(replace(JOB, model="sequence", data=data, rounds=2, local=LocalSpec(), tau=TauSpec(tau=2)))
+    job, start = build_model_job(replace(JOB, model="sequence", data=data, rounds=2, local=LocalSpec(), tau=TauSpec(tau=2)))
     with wires(job, start=start) as whole, wires(replace(job, architecture="split", cut=2), start=start) as split:
         assert whole.run().phase == split.run().phase == "done"
     np.testing.assert_allclose(split.weights, whole.weights, atol=1e-5)
 
 
 def test_a_failed_job_has_the_reason_of_a_client(shops: dict[str, Path]) -> None:
-    job, start = job_of_model(replace(JOB, architecture="hierarchical", max_failed_rounds=1, local=LocalSpec(learning_rate=1e30)))
+    job, start = build_model_job(replace(JOB, architecture="hierarchical", max_failed_rounds=1, local=LocalSpec(learning_rate=1e30)))
     with wires(job, start=start, own=shops) as nodes:
         assert "lower the learning rate" in nodes.run().message
 
 
 def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    job, start = job_of_model(JOB)
+    job, start = build_model_job(JOB)
     with wires(job, start=start, own=shops) as whole:
         whole.run()
     monkeypatch.setattr(parts, "WHOLE_BYTES", 100)
@@ -154,7 +154,7 @@ def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str
 
 
 def test_rounds_do_not_wait_for_a_client_that_has_gone_and_take_it_back(shops: dict[str, Path]) -> None:
-    job, start = job_of_model(replace(JOB, head_only=True, rounds=6))
+    job, start = build_model_job(replace(JOB, head_only=True, rounds=6))
     away: set[str] = set()
 
     def fate(source: str, target: str, message: Message) -> int:
@@ -173,7 +173,7 @@ def test_rounds_do_not_wait_for_a_client_that_has_gone_and_take_it_back(shops: d
 
 
 def test_a_server_that_starts_again_goes_on(shops: dict[str, Path], tmp_path: Path) -> None:
-    job, start = job_of_model(replace(JOB, head_only=True, folder=str(tmp_path / "j")))
+    job, start = build_model_job(replace(JOB, head_only=True, folder=str(tmp_path / "j")))
     with wires(job, start=start, own=shops) as nodes:
         saved = nodes.run(lambda _: nodes.report().round == 2).records
         nodes.restart("cloud")
@@ -187,7 +187,7 @@ def test_a_server_that_starts_again_goes_on(shops: dict[str, Path], tmp_path: Pa
 def test_divided_data_start_from_the_weights_of_the_model(shops: dict[str, Path], architecture: str) -> None:
     """Steps that are too small to matter leave them as they are."""
     data = replace(OWN, source=str(shops["device-0"]), partition="iid")
-    job, start = job_of_model(replace(JOB, architecture=architecture, data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
+    job, start = build_model_job(replace(JOB, architecture=architecture, data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
     with wires(replace(job, seed=5), start=start) as nodes:
         assert nodes.run().phase == "done"
         role = nodes._nodes["cloud"].part._role
@@ -198,8 +198,8 @@ def test_divided_data_start_from_the_weights_of_the_model(shops: dict[str, Path]
 
 
 def test_a_new_head_keeps_the_classes_that_the_model_knows(shops: dict[str, Path]) -> None:
-    _, (head, _) = job_of_model(replace(JOB, head_only=True))
-    added = own_network(find_spec("shades")).state_dict()
+    _, (head, _) = build_model_job(replace(JOB, head_only=True))
+    added = make_own_network(find_spec("shades")).state_dict()
     np.testing.assert_array_equal(head[:24].reshape(3, 8)[list(COLOURS).index("blue")], added["last.weight"][2])
 
 
@@ -209,7 +209,7 @@ def test_a_new_head_keeps_the_classes_that_the_model_knows(shops: dict[str, Path
 def test_a_node_with_other_code_refuses(
     shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch, place: int, layer: torch.nn.Module, reason: str
 ) -> None:
-    job, _ = job_of_model(JOB)
+    job, _ = build_model_job(JOB)
     other = Shades()
     other.body[place] = layer
     monkeypatch.setattr("tests.runtime.training.shops.Shades", lambda: other)
@@ -220,7 +220,7 @@ def test_a_node_with_other_code_refuses(
 def test_a_network_without_a_gradient_is_refused_at_the_start(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Shades, "forward", torch.no_grad()(Shades.forward))
     with pytest.raises(InvalidModel, match="fails in a training step"):
-        job_of_model(JOB)
+        build_model_job(JOB)
 
 
 def test_a_network_with_values_that_nodes_do_not_get_is_refused(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +234,7 @@ def test_a_network_with_values_that_nodes_do_not_get_is_refused(shops: dict[str,
 
     monkeypatch.setattr("tests.runtime.training.shops.Shades", shuffling)
     with pytest.raises(InvalidModel, match="must always create the same other values"):
-        job_of_model(replace(JOB, seed=7))
+        build_model_job(replace(JOB, seed=7))
 
 
 def test_asking_for_a_gpu_that_is_missing_is_an_error() -> None:
@@ -271,7 +271,7 @@ def other_device() -> Hardware:
 def test_another_device_gives_the_same_weights(
     shops: dict[str, Path], other_device: Hardware, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any]
 ) -> None:
-    job, start = job_of_model(replace(JOB, rounds=1, tau=TauSpec(tau=2), **changes))
+    job, start = build_model_job(replace(JOB, rounds=1, tau=TauSpec(tau=2), **changes))
     with wires(job, start=start, own=shops) as on_cpu:
         on_cpu.run()
     monkeypatch.setattr("drlctl.runtime.training.trainers.choose_hardware", lambda *_: (other_device, "lazy"))
@@ -285,7 +285,7 @@ def test_another_device_gives_the_same_weights(
 
 def test_a_local_job_starts_from_the_weights_of_its_model(shops: dict[str, Path], tmp_path: Path) -> None:
     data = replace(OWN, source=str(shops["device-0"]), partition="iid")
-    job, start = job_of_model(replace(JOB, architecture="local", data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
+    job, start = build_model_job(replace(JOB, architecture="local", data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
     with wires(replace(job, folder=str(tmp_path / "j")), start=start) as nodes:
         assert nodes.run().phase == "done"
     trained = slice(job.model_facts.num_trained)

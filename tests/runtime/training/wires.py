@@ -18,14 +18,14 @@ from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.training.access import access_for
+from drlctl.runtime.training.access import make_access
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Save
 from drlctl.runtime.training.federated.tasks import CancelLocal, StepsTaken
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.worker import TrainingWorker
-from drlctl.runtime.transport.frames import num_bytes, to_frames, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.training.facts import add_facts, draw_first_weights
 
 SESSION = b"session"
@@ -78,7 +78,7 @@ class Wires:
         self.job, self.fate, self.at_s = job, fate, 0.0
         self._start, self._own = start or draw_first_weights(job), own or {}
         state = Path(job.folder)
-        self._access = access_for([job], state.parent)
+        self._access = make_access([job], state.parent)
         sent = msgspec.structs.replace(job, folder=state.name)
         devices = [f"device-{index}" for index in range(job.data.num_clients)]
         upstreams = {"cloud": "", "edge": "cloud"} | dict.fromkeys(devices, "edge")
@@ -140,7 +140,7 @@ class Wires:
     def _boot(self, node: _Node) -> None:
         node.upstream = Connection(period_s=1.0, timeout_s=1e9) if node.above else None
         if node.upstream is not None:
-            node.upstream.heard(self.at_s)
+            node.upstream.note_message(self.at_s)
         tier = TIERS.get(node.name, "device")
         identity = Identity(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
         node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(), None), 1.0)
@@ -160,7 +160,7 @@ class Wires:
         message, payload = unseal(list(frames))
         node = self._nodes[name]
         source = "down" if peer else "up"
-        event = Received(source=source, message=message, payload=payload, num_bytes=num_bytes(frames), at_s=self.at_s, peer=peer)
+        event = Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=self.at_s, peer=peer)
         self._perform(node, node.part.on_message(event))
 
     def _perform(self, node: _Node, instructions: list[Instruction]) -> None:

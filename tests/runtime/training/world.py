@@ -30,8 +30,8 @@ from drlctl.runtime.messages import (
     Weights,
 )
 from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
-from drlctl.runtime.training.aggregation.gradient_code import encoding
-from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.aggregation.gradient_code import make_encoding
+from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports, Sending, WithPayload
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared, Save, Saved
 from drlctl.runtime.training.federated.aggregation import Aggregation
@@ -47,16 +47,16 @@ from drlctl.runtime.training.federated.tasks import (
     LocalSteps,
 )
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
-from drlctl.runtime.training.gossip.sum_weight import consensus_distance, receive, weighted_consensus
+from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
 from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
-from drlctl.runtime.training.secure.masker import Masker, read_masked, unmasked_mean
+from drlctl.runtime.training.secure.masker import Masker, read_masked, unmask_mean
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered, Unmask
-from drlctl.runtime.training.transfer.base_model import digest_of
-from drlctl.runtime.training.worker import failed_result
+from drlctl.runtime.training.transfer.base_model import hash_vector
+from drlctl.runtime.training.worker import make_failed_result
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
-from drlctl.runtime.transport.frames import num_bytes, seal, to_frames, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, seal, to_frames, unseal
 
 LINK_S = 0.01
 STEP_S = 0.1
@@ -138,7 +138,7 @@ class Node(Ports):
         transfer_id = next(self.ids)
         numbered = msgspec.structs.replace(message, request_id=transfer_id)
         send = Send(target=target, peer=peer, message=numbered, payload=payload, request_id=transfer_id)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=num_bytes(send.frames), sending_s=0.0)
+        return Sending(send=send, transfer_id=transfer_id, num_bytes=count_frame_bytes(send.frames), sending_s=0.0)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         return 0
@@ -152,7 +152,7 @@ class Node(Ports):
         try:
             return self._compute(task)
         except DrlctlError as exc:
-            return failed_result(task, str(exc))
+            return make_failed_result(task, str(exc))
 
     def _update(self, start: np.ndarray, tau: int, part: int) -> np.ndarray:
         """The update of a part of the data; with a gradient code, the client's combination."""
@@ -161,7 +161,7 @@ class Node(Ports):
         if given.stragglers is None or given.stragglers.rule != "coded":
             return ((1 - (1 - given.local.learning_rate) ** tau) * (optimum_of(part) - start)).astype(np.float32)
         shares = np.array([examples(client) for client in range(num_clients)], np.float64)
-        factors = encoding(num_clients, given.stragglers.tolerated)[part] * shares / shares.sum()
+        factors = make_encoding(num_clients, given.stragglers.tolerated)[part] * shares / shares.sum()
         moved = (1 - (1 - given.local.learning_rate) ** tau) * np.stack([optimum_of(client) - start for client in range(num_clients)])
         return np.asarray(factors @ moved).astype(np.float32)
 
@@ -184,11 +184,11 @@ class Node(Ports):
                 if task.role != "root" or self.folder is None:
                     return prepared
                 self.server.restore(self.folder)
-                return resumed(prepared, self.folder)
+                return resume_prepared(prepared, self.folder)
             case LocalSteps():
                 assert self.exchange is not None
                 start, *base = unpack(task.weights).tensors
-                self.base_digest = digest_of(base[0]) if base else self.base_digest
+                self.base_digest = hash_vector(base[0]) if base else self.base_digest
                 if self.world.job.clients_need_base and not self.base_digest:
                     return LocalDone(job=task.job, round=task.round, error="no base")
                 part = (self.client + task.copy) % self.world.job.data.num_clients
@@ -216,7 +216,7 @@ class Node(Ports):
                 self.read.append(decoded)
                 return decoded
             case Unmask():
-                return self._compute(msgspec.structs.replace(task.masked, updates=(unmasked_mean(task, SIZE),)))
+                return self._compute(msgspec.structs.replace(task.masked, updates=(unmask_mean(task, SIZE),)))
             case Aggregate():
                 assert self.server is not None
                 assert self.exchange is not None
@@ -244,9 +244,9 @@ class Node(Ports):
                     job=task.job, round=task.round, weight=state.weight, vector=weights, loss=loss, compute_s=task.tau * STEP_S
                 )
             case Assess():
-                self.world.trajectory.append((self.name, weighted_consensus(task.states)))
+                self.world.trajectory.append((self.name, compute_consensus(task.states)))
                 self.world.mass.append(sum(state.weight for state in task.states))
-                return Assessed(job=task.job, accuracy=0.5, consensus_distance=consensus_distance(task.states))
+                return Assessed(job=task.job, accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
             case Save():
                 if self.folder is not None and self.server is not None:
                     self.server.save(task, self.folder)
@@ -341,9 +341,13 @@ class World:
             if not node.alive:
                 return
             event = Received(
-                source="up" if side == "up" else "down", message=message, payload=payload, num_bytes=num_bytes(frames), at_s=self.now_s,
+                source="up" if side == "up" else "down",
+                message=message,
+                payload=payload,
+                num_bytes=count_frame_bytes(frames),
+                at_s=self.now_s,
                 peer=source.encode() if side == "down" else b"",
-            )  # fmt: skip
+            )
             self.perform(node, node.part.on_message(event))
 
         self.at(self.now_s + self.link_s(source, target, frames), arrive)

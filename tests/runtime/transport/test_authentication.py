@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.identity import split_address, with_key
+from drlctl.runtime.keys.identity import insert_key, split_address
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.sockets import CURVE_BYTES, PART_BYTES, Context, Dealer, Poller, Router
@@ -33,13 +33,13 @@ def folders(tmp_path: Path) -> dict[str, Path]:
 @pytest.fixture
 def router(folders: dict[str, Path]) -> Iterator[Router]:
     """A server with keys."""
-    with Context(str(folders["server"])) as context, contextlib.closing(context.router()) as opened:
+    with Context(str(folders["server"])) as context, contextlib.closing(context.open_router()) as opened:
         yield opened
 
 
 @contextlib.contextmanager
 def connected(keys: Path | None, address: str) -> Iterator[Dealer]:
-    with Context(str(keys or "")) as context, contextlib.closing(context.dealer(address)) as dealer:
+    with Context(str(keys or "")) as context, contextlib.closing(context.open_dealer(address)) as dealer:
         yield dealer
 
 
@@ -69,7 +69,7 @@ def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, mon
     place = split_address(router.address)[0]
     with connected(None, place) as plain:
         assert not arrives(plain, router, SHORT_S)
-    with connected(folders["friend"], with_key(place, Keyring(folders["stranger"]).own.public)) as misled:
+    with connected(folders["friend"], insert_key(place, Keyring(folders["stranger"]).own.public)) as misled:
         assert not arrives(misled, router, SHORT_S)
     monkeypatch.setenv("DRLCTL_KEYS", str(folders["friend"]))
     with connected(None, router.address) as by_default:
@@ -130,16 +130,16 @@ def test_errors_leave_no_socket_open(folders: dict[str, Path], router: Router) -
     """Otherwise the context would never close."""
     with Context(str(folders["friend"])) as context:
         with pytest.raises(InvalidConfig, match="64 hexadecimal digits"):
-            context.dealer("tcp://abc@127.0.0.1:7000")
-        with contextlib.closing(context.router()), pytest.raises(InvalidConfig, match="only one server"):
-            context.router()
+            context.open_dealer("tcp://abc@127.0.0.1:7000")
+        with contextlib.closing(context.open_router()), pytest.raises(InvalidConfig, match="only one server"):
+            context.open_router()
     with Context(str(folders["friend"])) as context, pytest.raises(InvalidConfig, match="choose another port"):
-        context.router(router.address)
+        context.open_router(router.address)
 
 
 def test_other_hosts_need_a_key() -> None:
     """Both to connect and to listen."""
     with Context() as context, pytest.raises(InvalidConfig, match="KEY@HOST"):
-        context.dealer("tcp://192.0.2.1:7000")
+        context.open_dealer("tcp://192.0.2.1:7000")
     with Context() as context, pytest.raises(InvalidConfig, match="need keys"):
-        context.router("tcp://0.0.0.0:*")
+        context.open_router("tcp://0.0.0.0:*")

@@ -70,12 +70,12 @@ class Forwarder:
 def forwarded(context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool = False) -> Iterator[tuple[Router, Forwarder, Dealer]]:
     """A router, and a dealer that is connected to it through a proxy."""
     with contextlib.ExitStack() as stack:
-        router = stack.enter_context(contextlib.closing(context.router()))
+        router = stack.enter_context(contextlib.closing(context.open_router()))
         forwarder = stack.enter_context(contextlib.closing(Forwarder(router.address, bytes_per_s)))
         yield (
             router,
             forwarder,
-            stack.enter_context(contextlib.closing(context.dealer(forwarder.address, is_watched=True, has_heartbeats=has_heartbeats))),
+            stack.enter_context(contextlib.closing(context.open_dealer(forwarder.address, is_watched=True, has_heartbeats=has_heartbeats))),
         )
 
 
@@ -117,7 +117,7 @@ def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatc
         assert frames == [frame]
         assert dealer.monitor is not None
         while dealer.monitor.wait(0.0):
-            dealer.next_change()
+            dealer.read_change()
         assert router.send(peer, [frame])
         wait_until(lambda: dealer.look(60.0, 0.0), "a part of the frame")
         assert Poller([dealer]).wait(30.0)
@@ -144,7 +144,7 @@ def test_a_watched_connection_without_answers_is_replaced(context: Context) -> N
     with forwarded(context) as (router, forwarder, dealer):
         peer, _ = delivered(dealer, router, [b"before"])
         while dealer.monitor.wait(0.0):
-            dealer.next_change()
+            dealer.read_change()
         assert router.send(peer, [b"answer"])
         wait_until(lambda: dealer.recv() is not None, "the answer")
         for at_s in (0.0, 1000.0):
@@ -167,16 +167,16 @@ def skip_without_ipv6() -> None:
 @pytest.mark.parametrize(("listen", "host"), [("[::1]", "[::1]"), ("127.0.0.1", "localhost")])
 def test_both_versions_of_ip_work(context: Context, listen: str, host: str) -> None:
     skip_without_ipv6()
-    with contextlib.closing(context.router(f"tcp://{listen}:*")) as router:
+    with contextlib.closing(context.open_router(f"tcp://{listen}:*")) as router:
         assert router.address.startswith(f"tcp://{listen}:")
-        with contextlib.closing(context.dealer(router.address.replace(listen, host))) as dealer:
+        with contextlib.closing(context.open_dealer(router.address.replace(listen, host))) as dealer:
             assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 
 def test_a_socket_changes_to_ipv6_when_the_network_comes_up_with_it(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """At first, nothing tells it that the host needs IPv6."""
     skip_without_ipv6()
-    with contextlib.closing(context.router("tcp://[::1]:*")) as router:
+    with contextlib.closing(context.open_router("tcp://[::1]:*")) as router:
         monkeypatch.setattr(sockets, "needs_ipv6", lambda _: False)
         monkeypatch.setattr(sockets, "is_local", lambda _: False)
         monkeypatch.setattr(sockets, "has_only_ipv6", lambda: True)
@@ -189,10 +189,10 @@ def test_a_socket_changes_to_ipv6_when_the_network_comes_up_with_it(context: Con
 def test_an_address_in_the_file_system_has_one_owner(context: Context, tmp_path: Path) -> None:
     """A second process cannot use the same ipc:// address."""
     address = f"ipc://{tmp_path / 'node'}"
-    with contextlib.closing(context.router(address)) as first:
+    with contextlib.closing(context.open_router(address)) as first:
         with pytest.raises(InvalidConfig, match="another process"):
-            context.router(address)
-        with contextlib.closing(context.dealer(address)) as dealer:
+            context.open_router(address)
+        with contextlib.closing(context.open_dealer(address)) as dealer:
             assert delivered(dealer, first, [b"hello"])[1] == [b"hello"]
 
 
@@ -201,7 +201,7 @@ def test_an_address_that_a_dead_process_left_is_taken_over(context: Context, tmp
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / "node"))
     address = f"ipc://{tmp_path / 'node'}"
-    with contextlib.closing(context.router(address)) as router, contextlib.closing(context.dealer(address)) as dealer:
+    with contextlib.closing(context.open_router(address)) as router, contextlib.closing(context.open_dealer(address)) as dealer:
         assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 
@@ -210,5 +210,5 @@ def test_other_files_are_not_taken_for_addresses(context: Context, tmp_path: Pat
     """An ipc:// address at an existing file is refused, because libzmq would remove the file."""
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(InvalidConfig, match="cannot listen on"):
-        context.router(f"ipc://{tmp_path / name}")
+        context.open_router(f"ipc://{tmp_path / name}")
     assert (tmp_path / "notes.txt").read_text() == "mine"

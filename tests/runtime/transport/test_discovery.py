@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.runtime.transport.discovery import MAX_STRANGERS, addresses_in, announcement
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
+from drlctl.runtime.transport.discovery import MAX_STRANGERS, extract_addresses, make_announcement
 
-EDGE, STRANGER = OwnKey(new_seed()), OwnKey(new_seed())
-GENUINE = announcement(EDGE, ["10.0.0.1", "10.0.1.1"], 7000)
+EDGE, STRANGER = OwnKey(generate_seed()), OwnKey(generate_seed())
+GENUINE = make_announcement(EDGE, ["10.0.0.1", "10.0.1.1"], 7000)
 
 
 def trusts(address: str) -> bool:
@@ -16,7 +16,7 @@ def trusts(address: str) -> bool:
 
 
 def test_strangers_do_not_crowd_out_a_trusted_edge() -> None:
-    found = addresses_in([*(announcement(STRANGER, ["10.0.0.2"], port) for port in range(100)), GENUINE], trusts)
+    found = extract_addresses([*(make_announcement(STRANGER, ["10.0.0.2"], port) for port in range(100)), GENUINE], trusts)
     assert found[:2] == (f"tcp://{EDGE.public}@10.0.0.1:7000", f"tcp://{EDGE.public}@10.0.1.1:7000")
     assert len(found) == 2 + MAX_STRANGERS
 
@@ -25,12 +25,12 @@ def test_strangers_do_not_crowd_out_a_trusted_edge() -> None:
     "changes",
     [
         {b"at": b"10.0.0.66:7000"},
-        {b"sig": announcement(STRANGER, ["10.0.0.1", "10.0.1.1"], 7000)[b"sig"]},
+        {b"sig": make_announcement(STRANGER, ["10.0.0.1", "10.0.1.1"], 7000)[b"sig"]},
         {b"sig": None},
         {b"sig": b"\xff"},
         {b"key": b""},
-        announcement(STRANGER, ["\x1b[2J"], 1),
+        make_announcement(STRANGER, ["\x1b[2J"], 1),
     ],
 )
 def test_forged_and_broken_announcements_are_ignored(changes: dict[bytes, bytes | None]) -> None:
-    assert addresses_in([GENUINE | changes], trusts) == ()
+    assert extract_addresses([GENUINE | changes], trusts) == ()

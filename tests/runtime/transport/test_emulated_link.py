@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.transport.emulated_link import EmulatedLink, draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S, TRACE_S, CellularRate, ConstantRate, RateConfig, TraceRate, draw_trace
-from drlctl.runtime.transport.tcp_model import FIRST_WINDOW_BYTES, PACKET_BYTES, Line, random_fraction, sent_at_s
+from drlctl.runtime.transport.tcp_model import FIRST_WINDOW_BYTES, PACKET_BYTES, Line, compute_sent_at_s, hash_to_fraction
 
 CELLULAR = CellularRate(median_bytes_per_s=5e5)
 SLOW, INSTANT = ConstantRate(bytes_per_s=1000.0), ConstantRate(bytes_per_s=1e12)
@@ -29,7 +29,7 @@ def test_the_sent_bytes_are_the_integral_of_the_rate(seed: int, start_s: float, 
     trace, rates = draw_rates(CELLULAR, seed, "uplink", "up", 0.0)
     sent_bytes = np.cumsum([0.0, *np.tile(rates, 6) * GRID_S])
     before, after = np.interp([start_s, start_s + duration_s], np.linspace(0, 6 * TRACE_S, len(sent_bytes)), sent_bytes)
-    assert sent_at_s(trace, rates.tolist(), after - before, start_s) == pytest.approx(start_s + duration_s, abs=1e-6)
+    assert compute_sent_at_s(trace, rates.tolist(), after - before, start_s) == pytest.approx(start_s + duration_s, abs=1e-6)
 
 
 def test_messages_queue_behind_each_other() -> None:
@@ -144,7 +144,7 @@ def test_jitter_depends_on_the_request_within_its_episode() -> None:
 
 
 def test_random_fractions_are_uniform_and_independent() -> None:
-    one, other = (np.array([random_fraction(salt, 4 * key) for key in range(20_000)]) for salt in (3, 4))
+    one, other = (np.array([hash_to_fraction(salt, 4 * key) for key in range(20_000)]) for salt in (3, 4))
     assert one.mean() == pytest.approx(0.5, abs=0.01)
     assert one.var() == pytest.approx(1 / 12, rel=0.05)
     assert abs(np.corrcoef([one[1:], one[:-1], other[1:]]) - np.eye(3)).max() < 0.03

@@ -103,11 +103,11 @@ from drlctl.runtime.messages import (
     WeightsQuery,
     Work,
 )
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
 from drlctl.runtime.transport.compatibility import MAGIC
-from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, from_frames, num_bytes, seal, to_frames, unseal
+from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, count_frame_bytes, from_frames, seal, to_frames, unseal
 
 DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
 NODE = NodeView(backlog_s=0.1, num_waiting=1, num_own=2, age_s=0.05)
@@ -152,7 +152,10 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Result(request_id=1, exit=1, spans=(Span(queue_s=0.1), Span(dwell_s=0.2, batch=2))), [FLOATS]),
     (Failure(request_id=1, status="overload", message="full"), []),
     (Outcome(request_id=1, status="ok", decision=DECISION, breakdown=Breakdown(decision_s=0.1), latency_s=0.1), []),
-    (DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(ended_of(1, Outcome(request_id=1, status="ok")),)), []),
+    (
+        DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),)),
+        [],
+    ),
     (Rollout(present=ReleaseRef(number=1, sha256="0a" * 32, num_bytes=9, max_drift=2.0), turn=TrialTurn(number=1, is_candidates=True)), []),
     (NodeReport(name="edge", tier="edge", release=ReleaseView(present=1, held=(1, 2))), []),
     (JoinQuery(request_id=1, name="pi", key="0a" * 32, proof="0b" * 64), []),
@@ -387,7 +390,7 @@ def test_zero_sized_and_zero_dimensional_tensors_travel() -> None:
 def test_num_bytes_counts_header_and_tensors() -> None:
     """`num_bytes` counts the header and the tensors."""
     frames = to_frames(Ack(request_id=1), [IMAGE])
-    assert num_bytes(frames) == len(frames[0]) + 16
+    assert count_frame_bytes(frames) == len(frames[0]) + 16
 
 
 # ---------------------------------------------------------------- encoded tensors

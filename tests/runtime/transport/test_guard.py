@@ -13,10 +13,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from drlctl.runtime.keys.identity import OwnKey, new_seed
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.transport import guard, sockets
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, port_of
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, parse_port
 from drlctl.runtime.transport.tcp import traffic
 from tests.keys import allow
 from tests.runtime.live_helpers import wait_until
@@ -58,7 +58,7 @@ def asks(dealer: Dealer, router: Router) -> bytes:
 def test_a_message_without_an_end_closes_its_connection(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other connections are not affected."""
     monkeypatch.setattr(guard, "MAX_UNFINISHED_BYTES", 1_000_000)
-    with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as honest:
+    with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as honest:
         asks(honest, router)
         with stranger(router.address) as endless:
             frame = b"\x03" + struct.pack(">Q", 100_000) + bytes(100_000)  # flags: long, more frames follow
@@ -73,7 +73,7 @@ def test_small_frames_without_an_end_close_their_connection(context: Context, mo
     """They take much more memory than bytes."""
     sizes = itertools.count(0, 2**30)
     monkeypatch.setattr(guard, "memory_bytes", lambda: next(sizes))
-    with contextlib.closing(context.router()) as router, stranger(router.address) as endless:
+    with contextlib.closing(context.open_router()) as router, stranger(router.address) as endless:
         with contextlib.suppress(ConnectionError):
             for _ in range(1000):
                 endless.sendall(b"\x01\x00" * 10_000)
@@ -82,7 +82,7 @@ def test_small_frames_without_an_end_close_their_connection(context: Context, mo
 
 def test_a_message_of_many_frames_closes_its_connection(context: Context) -> None:
     """It is not delivered."""
-    with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as honest:
+    with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as honest:
         with stranger(router.address) as talkative:
             talkative.sendall(b"\x01\x00" * 1000 + b"\x00\x00")
             assert Poller([router]).wait(20.0)
@@ -96,13 +96,13 @@ def test_a_message_of_many_frames_closes_its_connection(context: Context) -> Non
 def test_a_reset_connection_with_a_full_queue_does_not_end_the_process(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """libzmq would abort at its next heartbeat.  Those of a dealer tell that this time has passed."""
     monkeypatch.setattr(sockets, "HEARTBEAT_MS", 20)
-    with contextlib.closing(context.router(max_unread=16)) as router:
+    with contextlib.closing(context.open_router(max_unread=16)) as router:
         with stranger(router.address) as hasty:
             hasty.sendall(b"\x00\x01x" * 100)
             assert Poller([router]).wait(20.0)
             hasty.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        with contextlib.closing(context.dealer(router.address, is_watched=True, has_heartbeats=True)) as dealer:
-            wait_until(lambda: dealer.next_change() == "opened", "a connection")
+        with contextlib.closing(context.open_dealer(router.address, is_watched=True, has_heartbeats=True)) as dealer:
+            wait_until(lambda: dealer.read_change() == "opened", "a connection")
             before = traffic(dealer.monitor.fd).received_bytes
             wait_until(lambda: traffic(dealer.monitor.fd).received_bytes > before + 30, "answers to some heartbeats")
         assert router.recv() is not None
@@ -111,7 +111,7 @@ def test_a_reset_connection_with_a_full_queue_does_not_end_the_process(context: 
 def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that asks keeps its connection, whatever number of others connect."""
     monkeypatch.setattr(guard, "_free_files", lambda: 5)
-    with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as honest:
+    with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as honest:
         first = asks(honest, router)
         wait_until(
             lambda: asks(honest, router) == first and router._guard._connections[router._guard.accounts[first].fd].is_trusted, "a check"
@@ -126,7 +126,7 @@ def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: C
 
 def test_a_peer_can_be_cut_off(context: Context) -> None:
     """It connects again under another id."""
-    with contextlib.closing(context.router()) as router, contextlib.closing(context.dealer(router.address)) as dealer:
+    with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as dealer:
         first = asks(dealer, router)
         wait_until(lambda: router.num_connections == 1, "the guard to know the connection")
         router.cut_off(first)
@@ -150,7 +150,7 @@ WHOLE = b"\x00\x01a"
 
 
 def test_strangers_share_one_budget_which_trusted_peers_do_not_need(context: Context) -> None:
-    with contextlib.closing(context.router(stranger_bytes=250_000)) as router, contextlib.ExitStack() as stack:
+    with contextlib.closing(context.open_router(stranger_bytes=250_000)) as router, contextlib.ExitStack() as stack:
         known, *others = (stack.enter_context(stranger(router.address)) for _ in range(6))
         known.sendall(WHOLE)
         wait_until(lambda: router.recv() is not None, "the first message")
@@ -165,7 +165,7 @@ def test_strangers_share_one_budget_which_trusted_peers_do_not_need(context: Con
 
 def test_a_host_with_many_strangers_displaces_only_its_own(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "MAX_STRANGERS", 3)
-    with contextlib.closing(context.router()) as router, stranger(router.address) as slow, contextlib.ExitStack() as stack:
+    with contextlib.closing(context.open_router()) as router, stranger(router.address) as slow, contextlib.ExitStack() as stack:
         crowd = [stack.enter_context(stranger(router.address, "127.0.0.2")) for _ in range(6)]
         assert all(map(is_closed, crowd[:4]))
         slow.sendall(WHOLE)
@@ -177,7 +177,7 @@ def test_trusted_peers_share_one_budget(context: Context, monkeypatch: pytest.Mo
     """Each of the three alone is within it."""
     monkeypatch.setattr(guard, "BUDGET_BYTES", 35_000_000 if kind == "unsent" else 150_000)
     monkeypatch.setattr(guard, "KEY_BYTES", 0)
-    with contextlib.closing(context.router()) as router, contextlib.ExitStack() as stack:
+    with contextlib.closing(context.open_router()) as router, contextlib.ExitStack() as stack:
         peers = {}
         for _ in range(3):
             connection = stack.enter_context(stranger(router.address))
@@ -198,13 +198,13 @@ def test_trusted_peers_share_one_budget(context: Context, monkeypatch: pytest.Mo
 def test_a_key_that_may_only_ask_to_join_is_a_stranger(tmp_path: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tokens and removed machines have such keys. Before its removal, the machine exchanges much more than both budgets."""
     monkeypatch.setattr(guard, "BUDGET_BYTES", 0)
-    key = OwnKey(new_seed())
+    key = OwnKey(generate_seed())
     make_keys(tmp_path)
     allow(tmp_path, "pi", key.public, ("peer",))
     with (
         Context(str(tmp_path)) as keyed,
-        contextlib.closing(keyed.router(stranger_bytes=10_000)) as router,
-        contextlib.closing(context.dealer(router.address, own=key)) as dealer,
+        contextlib.closing(keyed.open_router(stranger_bytes=10_000)) as router,
+        contextlib.closing(context.open_dealer(router.address, own=key)) as dealer,
     ):
         peer = asks(dealer, router)
         for _ in range(20):
@@ -221,8 +221,8 @@ def test_a_large_handshake_closes_its_connection(tmp_path: Path, monkeypatch: py
     make_keys(tmp_path)
     with (
         Context(str(tmp_path)) as keyed,
-        contextlib.closing(keyed.router()) as router,
-        socket.create_connection(("127.0.0.1", port_of(router.address)), 15.0) as connection,
+        contextlib.closing(keyed.open_router()) as router,
+        socket.create_connection(("127.0.0.1", parse_port(router.address)), 15.0) as connection,
     ):
         connection.sendall(GREETING.replace(b"NULL\0", b"CURVE") + UNFINISHED[:10_000])
         assert is_closed(connection)
@@ -236,7 +236,7 @@ def test_a_descriptor_that_another_listener_has_taken_over_stays_open(monkeypatc
         other.accept()[0] as taken,
     ):
         late = guard.ConnectionGuard(1, None, 0)
-        late.opened(taken.fileno())
+        late.add_connection(taken.fileno())
         late.check()
         assert late.num_connections == 0
         taken.sendall(b"a")
@@ -245,7 +245,7 @@ def test_a_descriptor_that_another_listener_has_taken_over_stays_open(monkeypatc
 
 def test_a_small_part_keeps_no_large_buffer(context: Context) -> None:
     """If the parts stayed in libzmq's buffer, their distance in memory would be that on the wire."""
-    with contextlib.closing(context.router()) as router, stranger(router.address) as peer:
+    with contextlib.closing(context.open_router()) as router, stranger(router.address) as peer:
         peer.sendall(b"\x01\x64" + bytes(100) + b"\x00\x64" + bytes(100))
         assert Poller([router]).wait(20.0)
         received = router.recv()

@@ -33,16 +33,16 @@ def test_a_port_above_65535_is_refused() -> None:
     with pytest.raises(InvalidConfig, match="at most 65535"):
         check_listen("tcp://127.0.0.1:65536", keys="keys")
     with Context() as context, pytest.raises(InvalidConfig, match="at most 65535"):
-        context.dealer("tcp://127.0.0.1:80000")
+        context.open_dealer("tcp://127.0.0.1:80000")
 
 
 def test_a_port_in_use_is_refused_with_the_option_for_another() -> None:
     """The message does not explain the form of the address, because it is right."""
-    with Context() as context, contextlib.closing(context.router("tcp://127.0.0.1:*")) as first:
+    with Context() as context, contextlib.closing(context.open_router("tcp://127.0.0.1:*")) as first:
         with pytest.raises(InvalidConfig, match="another port with --listen"):
-            context.router(first.address)
+            context.open_router(first.address)
         with pytest.raises(InvalidConfig, match="expected an address like"):
-            context.router("7000")
+            context.open_router("7000")
 
 
 @pytest.mark.parametrize(

@@ -20,16 +20,18 @@ def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:
 def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not() -> None:
     """The kernel gets the photograph only after the first look.  The peer hangs, and its system goes on acknowledging."""
     progress = ConnectionProgress()
-    progress.sent(300_000)
+    progress.record_sent(300_000)
     assert not progress.look(counts(0, 0), 0.0)
     assert [progress.look(counts(300_000, done), 1.0) for done in (100_000, 100_000, 300_000)] == [True, False, True]
-    progress.sent(300_000)
+    progress.record_sent(300_000)
     assert [progress.look(counts(600_000, done), 2.0) for done in (400_000, 600_000)] == [False, False]
     assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), "1 + 10 + 4 round trips"
-    progress.received()
+    progress.record_received()
     assert not progress.is_silent(10.0, 1000.0)
     progress.look(counts(600_000, 600_000), 20.0)
-    assert [progress.unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx([3.4, 6.4]), "after a pause, the radio must start"
+    assert [progress.find_unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx([3.4, 6.4]), (
+        "after a pause, the radio must start"
+    )
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the counts")

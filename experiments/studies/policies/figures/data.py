@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from drlctl.agents.training.folder import CurvePoint
-from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, policy_colour
+from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, choose_policy_colour
 from drlctl.experiments.output.style import COLUMN_INCHES, Axes, Figure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import Summary
@@ -29,17 +29,17 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(self.summary.policies)
 
 
-def colour(data: PlotData, policy: str) -> str:
+def choose_colour(data: PlotData, policy: str) -> str:
     """The policy's colour in every figure of a run."""
-    return policy_colour(policy, data.summary.policies, data.summary.learned)
+    return choose_policy_colour(policy, data.summary.policies, data.summary.learned)
 
 
-def dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
+def choose_dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
     """The policy's line style, so that lines differ without colour too."""
     return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
 
 
-def policy_rows(data: PlotData, names: Sequence[str], label: str, other_inches: float) -> tuple[Figure, Axes]:
+def make_policy_rows(data: PlotData, names: Sequence[str], label: str, other_inches: float) -> tuple[Figure, Axes]:
     """A figure with a row for each policy, the learned one in bold.  `label`: of the x axis; `other_inches`: height without the rows."""
     figure = Figure(figsize=(COLUMN_INCHES, other_inches + 0.2 * len(names)))
     axes = figure.subplots()

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
-from drlctl.experiments.results.records import by_policy
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, policy_rows
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
+from drlctl.experiments.results.records import group_by_policy
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, make_policy_rows
 
 _HATCHES = ("", "/////", ".....", "xxxx")
 _PANELS_PER_ROW = 4
@@ -18,15 +18,15 @@ _AREA = 130.0
 """Area of a circle that stands for all requests, in square points."""
 
 
-def exits(data: PlotData) -> Figure | None:
+def draw_exits(data: PlotData) -> Figure | None:
     """Share of requests by exit and variant of the model."""
     kinds = {(share.exit, share.variant) for policy in data.summary.policies.values() for share in policy.decisions}
     last = max((exit for exit, _ in kinds), default=0)
     variants = sorted({variant for _, variant in kinds})
     styles = {
-        _name(exit, variant): {
+        _format_label(exit, variant): {
             "facecolor": (shade := palette.EXITS[(last - exit) % len(palette.EXITS)]),
-            "edgecolor": palette.hatch_colour(shade),
+            "edgecolor": palette.choose_hatch_colour(shade),
             "hatch": _HATCHES[variants.index(variant) % len(_HATCHES)],
         }
         for exit, variant in sorted(kinds)
@@ -34,9 +34,11 @@ def exits(data: PlotData) -> Figure | None:
     return _draw_bars(data, styles)
 
 
-def cuts(data: PlotData) -> Figure | None:
+def draw_cuts(data: PlotData) -> Figure | None:
     """One panel per policy: the share of requests at each pair of cuts (p, q) is the area of a circle."""
-    groups = {name: [record.decision for record in rows if record.decision is not None] for name, rows in by_policy(data.records).items()}
+    groups = {
+        name: [record.decision for record in rows if record.decision is not None] for name, rows in group_by_policy(data.records).items()
+    }
     names = [name for name in data.policies if groups[name]]
     if not names:
         return None
@@ -50,7 +52,7 @@ def cuts(data: PlotData) -> Figure | None:
         p, q = np.array(list(counts)).T
         share = np.array(list(counts.values())) / len(groups[name])
         axes.plot([0, end], [0, end], color=palette.GRID, linewidth=1, zorder=0)
-        axes.scatter(p, q, s=_AREA * share, color=colour(data, name), alpha=0.8, linewidths=0, clip_on=False)
+        axes.scatter(p, q, s=_AREA * share, color=choose_colour(data, name), alpha=0.8, linewidths=0, clip_on=False)
         axes.set_title(name, fontsize=7, fontweight="bold" if name == data.summary.learned else "normal")
         axes.set(xlim=(-1, end + 1), ylim=(-1, end + 1), box_aspect=1)
     for axes in panels[len(names) :]:
@@ -60,7 +62,7 @@ def cuts(data: PlotData) -> Figure | None:
     return figure
 
 
-def _name(exit: int, variant: str) -> str:
+def _format_label(exit: int, variant: str) -> str:
     return f"exit {exit}, {variant}"
 
 
@@ -69,16 +71,19 @@ def _draw_bars(data: PlotData, styles: dict[str, dict[str, Any]]) -> Figure | No
     decisions = {name: policy.decisions for name, policy in data.summary.policies.items() if policy.decisions}
     if not decisions:
         return None
-    figure, axes = policy_rows(data, list(decisions), "share of requests, %", 1.0)
+    figure, axes = make_policy_rows(data, list(decisions), "share of requests, %", 1.0)
     start = np.zeros(len(decisions))
     for key, style in styles.items():
         part = np.array(
-            [100 * sum(share.fraction for share in shares if _name(share.exit, share.variant) == key) for shares in decisions.values()]
+            [
+                100 * sum(share.fraction for share in shares if _format_label(share.exit, share.variant) == key)
+                for shares in decisions.values()
+            ]
         )
         if part.any():
             axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style)
             axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
             start += part
     axes.set_xlim(0, 100)
-    legend_below(figure, *axes.get_legend_handles_labels())
+    add_legend_below(figure, *axes.get_legend_handles_labels())
     return figure

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from drlctl.agents.learned.bundle import VARIED
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, legend_below
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
 
 
-def learning_curve(data: PlotData) -> Figure | None:
+def draw_learning_curve(data: PlotData) -> Figure | None:
     """Mean simulated cost per request during training, with the heuristics on the same episodes."""
     if not data.curve:
         return None
@@ -24,7 +24,9 @@ def learning_curve(data: PlotData) -> Figure | None:
         if cost > ceiling:
             axes.plot([], [], " ", label=f"{name}: {cost:.2f}")
         else:
-            axes.axhline(cost, color=colour(data, name), linestyle=dash(data, name), linewidth=1.2, label=f"{name}: {cost:.3f}")
+            axes.axhline(
+                cost, color=choose_colour(data, name), linestyle=choose_dash(data, name), linewidth=1.2, label=f"{name}: {cost:.3f}"
+            )
     axes.set(xlabel="training decisions, thousands", ylabel="simulated cost per request")
-    legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
+    add_legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
     return figure

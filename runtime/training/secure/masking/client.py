@@ -11,7 +11,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, MalformedMessage, RoundFailed
 from drlctl.runtime.messages import KeyPair
 from drlctl.runtime.training.secure.masking.fixed_point import FixedPoint, Masked
-from drlctl.runtime.training.secure.masking.key_agreement import KEY_BYTES, agree, public_key, seal, unseal
+from drlctl.runtime.training.secure.masking.key_agreement import KEY_BYTES, agree, derive_public_key, seal, unseal
 from drlctl.runtime.training.secure.masking.shamir import Entropy, Share, split_secret
 
 # ----------------------------------------------------------------
@@ -36,7 +36,7 @@ class SecureConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
                 f"clients, {self.num_parameters} parameters"
             )
 
-    def fixed_point(self) -> FixedPoint:
+    def make_fixed_point(self) -> FixedPoint:
         """Fixed-point format with room for one summand per client."""
         return FixedPoint(fraction_bits=self.fraction_bits, max_summands=self.num_clients)
 
@@ -63,7 +63,7 @@ def expand(seed: bytes, num_parameters: int) -> Masked:
 
 
 class SecureClient:
-    """One client in one round. Call `public_keys`, `share_keys`, `mask` and `unmask`, in this order.
+    """One client in one round. Call `get_public_keys`, `share_keys`, `mask` and `unmask`, in this order.
 
     Any other order raises InvalidInput, because repeating a step would leak secrets.
     """
@@ -81,9 +81,9 @@ class SecureClient:
         self._kept: dict[int, SharePair] = {}
         self._due = "share_keys"
 
-    def public_keys(self) -> KeyPair:
+    def get_public_keys(self) -> KeyPair:
         """Return this client's public keys, which the server relays to all clients."""
-        return KeyPair(seal=public_key(self._seal_key), mask=public_key(self._mask_key))
+        return KeyPair(seal=derive_public_key(self._seal_key), mask=derive_public_key(self._mask_key))
 
     def share_keys(self, keys: Mapping[int, KeyPair]) -> dict[int, bytes]:
         """Seal shares for each other client that sent keys (U1). Raises RoundFailed if U1 is below the threshold."""
@@ -96,7 +96,7 @@ class SecureClient:
         pairs = {number: SharePair(mask_key=of_key[number - 1], own_seed=of_seed[number - 1]) for number in keys}
         self._kept[self._number] = pairs.pop(self._number)
         return {
-            peer: seal(self._seal_with(peer), msgspec.msgpack.encode(pair), sender=self._number, recipient=peer)
+            peer: seal(self._derive_seal_key(peer), msgspec.msgpack.encode(pair), sender=self._number, recipient=peer)
             for peer, pair in pairs.items()
         }
 
@@ -114,7 +114,7 @@ class SecureClient:
                 raise MalformedMessage(f"got shares from client {peer}, expected only other clients that sent keys")
             self._kept[peer] = self._open(peer, box)
         self._require(self._kept, "shared their keys")
-        total: Masked = self._config.fixed_point().quantise(vector) + expand(self._own_seed, self._config.num_parameters)
+        total: Masked = self._config.make_fixed_point().quantise(vector) + expand(self._own_seed, self._config.num_parameters)
         for peer in sealed:
             mask = expand(agree(self._mask_key, self._keys[peer].mask, b"mask"), self._config.num_parameters)
             total = total + mask if peer > self._number else total - mask
@@ -131,11 +131,11 @@ class SecureClient:
             own_seeds={peer: pair.own_seed for peer, pair in self._kept.items() if peer in survivors},
         )
 
-    def _seal_with(self, peer: int) -> bytes:
+    def _derive_seal_key(self, peer: int) -> bytes:
         return agree(self._seal_key, self._keys[peer].seal, b"seal")
 
     def _open(self, peer: int, box: bytes) -> SharePair:
-        plaintext = unseal(self._seal_with(peer), box, sender=peer, recipient=self._number)
+        plaintext = unseal(self._derive_seal_key(peer), box, sender=peer, recipient=self._number)
         try:
             pair = msgspec.msgpack.decode(plaintext, type=SharePair)
         except msgspec.MsgspecError as exc:

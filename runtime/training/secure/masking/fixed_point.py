@@ -24,24 +24,25 @@ class FixedPoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     max_summands: int
 
     def __post_init__(self) -> None:
-        if not 0 <= self.fraction_bits < MODULUS_BITS or self.max_summands < 1 or self.largest_unit() < 1:
+        if not 0 <= self.fraction_bits < MODULUS_BITS or self.max_summands < 1 or self.get_largest_unit() < 1:
             raise InvalidConfig(
                 f"expected fraction_bits in 0..31 and max_summands in 1..2^31 - 1, got {self.fraction_bits} and {self.max_summands}"
             )
 
-    def largest_unit(self) -> int:
+    def get_largest_unit(self) -> int:
         """The largest integer of one summand."""
         return int(2 ** (MODULUS_BITS - 1) - 1) // self.max_summands
 
-    def bound(self) -> float:
+    def get_bound(self) -> float:
         """The largest magnitude of a summand."""
-        return self.largest_unit() / 2.0**self.fraction_bits
+        return self.get_largest_unit() / 2.0**self.fraction_bits
 
     def quantise(self, vector: np.ndarray) -> Masked:
-        """Encode a finite float vector as uint32, rounded to nearest. Raises InvalidTensor, also for values beyond `bound()`."""
-        if not np.all(np.abs(vector) <= self.bound()):
+        """Encode a finite float vector as uint32, rounded to nearest. Raises InvalidTensor, also for values beyond `get_bound()`."""
+        if not np.all(np.abs(vector) <= self.get_bound()):
             raise InvalidTensor(
-                f"secure aggregation sums finite changes of at most {self.bound():.3g} for a weight and 1e18 for a running statistic, and"
+                f"secure aggregation sums finite changes of at most {self.get_bound():.3g} for a weight"
+                " and 1e18 for a running statistic, and"
                 " this update has others; lower the learning rate, clip the gradients, or scale the inputs"
             )
         return np.rint(np.asarray(vector, np.float64) * 2.0**self.fraction_bits).astype(np.int64).astype(np.uint32)

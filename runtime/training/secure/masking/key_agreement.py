@@ -18,7 +18,7 @@ from drlctl.runtime.errors import MalformedMessage
 KEY_BYTES = 32
 
 
-def public_key(private: bytes) -> bytes:
+def derive_public_key(private: bytes) -> bytes:
     """The public key of a 32-byte private key."""
     return bytes(X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw())
 
@@ -32,20 +32,20 @@ def agree(private: bytes, peer_public: bytes, purpose: bytes) -> bytes:
     return bytes(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=None, info=b"drlctl " + purpose).derive(shared))
 
 
-def _nonce(sender: int, recipient: int) -> bytes:
+def _make_nonce(sender: int, recipient: int) -> bytes:
     # Both directions use the same key and send one message each, so the direction makes the nonce unique.
     return sender.to_bytes(6, "big") + recipient.to_bytes(6, "big")
 
 
 def seal(key: bytes, plaintext: bytes, *, sender: int, recipient: int) -> bytes:
     """Encrypt and authenticate. Call it at most once per key and direction."""
-    return bytes(ChaCha20Poly1305(key).encrypt(_nonce(sender, recipient), plaintext, None))
+    return bytes(ChaCha20Poly1305(key).encrypt(_make_nonce(sender, recipient), plaintext, None))
 
 
 def unseal(key: bytes, sealed: bytes, *, sender: int, recipient: int) -> bytes:
     """Decrypt the output of `seal` for this direction. Raises MalformedMessage if it was changed or has another recipient."""
     try:
-        return bytes(ChaCha20Poly1305(key).decrypt(_nonce(sender, recipient), sealed, None))
+        return bytes(ChaCha20Poly1305(key).decrypt(_make_nonce(sender, recipient), sealed, None))
     except InvalidTag as exc:
         raise MalformedMessage(
             f"cannot decrypt the shares from client {sender} to {recipient}: they were changed, or sealed with another key"

@@ -10,7 +10,7 @@ from drlctl.runtime.errors import InvalidInput, MalformedMessage, RoundFailed
 from drlctl.runtime.messages import KeyPair
 from drlctl.runtime.training.secure.masking.client import SecureConfig, Unmasking, expand
 from drlctl.runtime.training.secure.masking.fixed_point import Masked
-from drlctl.runtime.training.secure.masking.key_agreement import agree, public_key
+from drlctl.runtime.training.secure.masking.key_agreement import agree, derive_public_key
 from drlctl.runtime.training.secure.masking.shamir import Share, join_shares
 
 
@@ -33,22 +33,22 @@ def remove_masks(
         )
     if not set(revealed) <= set(masked) <= set(sharers) <= set(keys):
         raise InvalidInput("expected revealed to be a subset of masked, masked of sharers, and sharers of keys")
-    total = _checked_sum(config, masked)
+    total = _sum_masked(config, masked)
     for survivor in masked:
         seed = _join(config, survivor, (answer.own_seeds.get(survivor) for answer in revealed.values()))
         total = total - expand(seed, config.num_parameters)
     for dropped in set(sharers) - set(masked):
         key = _join(config, dropped, (answer.mask_keys.get(dropped) for answer in revealed.values()))
-        if public_key(key) != keys[dropped].mask:
+        if derive_public_key(key) != keys[dropped].mask:
             raise MalformedMessage(f"the shares of client {dropped}'s mask key do not match its public key")
         for survivor in masked:
             mask = expand(agree(key, keys[survivor].mask, b"mask"), config.num_parameters)
             # The survivor added the mask if the dropped client's number is the higher one.
             total = total - mask if dropped > survivor else total + mask
-    return config.fixed_point().restore(total)
+    return config.make_fixed_point().restore(total)
 
 
-def _checked_sum(config: SecureConfig, masked: Mapping[int, Masked]) -> Masked:
+def _sum_masked(config: SecureConfig, masked: Mapping[int, Masked]) -> Masked:
     total = np.zeros(config.num_parameters, np.uint32)
     for client, vector in masked.items():
         if vector.shape != total.shape or vector.dtype != np.uint32:

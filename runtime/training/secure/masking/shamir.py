@@ -33,7 +33,7 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(f"a share needs x >= 1 and a field element of {SHARE_BYTES} bytes, got x={self.x}, {len(self.y)} bytes")
 
 
-def _coefficient(entropy: Entropy) -> int:
+def _draw_coefficient(entropy: Entropy) -> int:
     # Twice the bytes leave a bias of about 2^-535 after the reduction, so that no rejection loop is needed.
     return int.from_bytes(entropy(2 * SHARE_BYTES), "big") % PRIME
 
@@ -44,7 +44,7 @@ def split_secret(secret: bytes, num_shares: int, threshold: int, entropy: Entrop
         raise InvalidInput(
             f"expected a secret of {SECRET_BYTES} bytes and a threshold in 1..{num_shares}, got {len(secret)} bytes and {threshold}"
         )
-    coefficients = [int.from_bytes(secret, "big"), *(_coefficient(entropy) for _ in range(threshold - 1))]
+    coefficients = [int.from_bytes(secret, "big"), *(_draw_coefficient(entropy) for _ in range(threshold - 1))]
     return [Share(x=x, y=_evaluate(coefficients, x).to_bytes(SHARE_BYTES, "big")) for x in range(1, num_shares + 1)]
 
 

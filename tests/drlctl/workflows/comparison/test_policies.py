@@ -8,42 +8,42 @@ import pytest
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.job_config import decided_tau
+from drlctl.envs.job_config import make_decided_tau
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.comparison.policies import (
-    default_names,
-    learned_rule,
-    policies_without_rules,
-    reference_policy,
-    tau_rules,
-    with_tau_rules,
+    attach_tau_rules,
+    choose_reference,
+    get_default_names,
+    make_learned_rule,
+    make_tau_rules,
+    strip_tau_rules,
 )
-from drlctl.workflows.profiles.job_profiling import mean_transfer_s
+from drlctl.workflows.profiles.job_profiling import estimate_transfer_s
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import make_profile, make_scenario
 
-BESIDE, ALONE = load_scenario("train-and-serve").of_model("digits-cnn"), load_scenario("congested")
+BESIDE, ALONE = load_scenario("train-and-serve").replace_model("digits-cnn"), load_scenario("congested")
 PROFILE = make_profile(make_scenario())
-FIXED = tau_rules((), BESIDE, PROFILE)
+FIXED = make_tau_rules((), BESIDE, PROFILE)
 KNOWN = [*HEURISTICS, "learned"]
 
 
 def test_the_queue_price_runs_with_every_tuned_rule() -> None:
     """With a training job, the queue price runs with the four tuned rules for tau; without one, the usual policies run."""
-    assert default_names(BESIDE) == tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold"))
-    assert set(default_names(ALONE)) < {*HEURISTICS, *TUNED}
-    assert tau_rules(default_names(ALONE), ALONE, PROFILE) == {}
+    assert get_default_names(BESIDE) == tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold"))
+    assert set(get_default_names(ALONE)) < {*HEURISTICS, *TUNED}
+    assert make_tau_rules(get_default_names(ALONE), ALONE, PROFILE) == {}
 
 
 def test_names_have_a_policy_and_a_tau_rule() -> None:
     """A name consists of the policy for requests and a rule for tau."""
     names = ("greedy, tau 5", "learned", "learned, tau 5", "edge-only")
-    assert policies_without_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
+    assert strip_tau_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
     remote = OnDevice(name="any")
-    policies = with_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED)
+    policies = attach_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED)
     assert policies["learned"] is remote
     fixed = policies["learned, tau 5"]
     assert isinstance(fixed, WithTau)
@@ -54,7 +54,7 @@ def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() ->
     """The learned policy's job starts with the tau from its training, unless the name has a rule."""
     remote = OnDevice(name="any")
     deciders = dict.fromkeys(("greedy", "learned"), remote)
-    policies = with_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, FIXED, learned=decided_tau(BESIDE.fit, 50))
+    policies = attach_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, FIXED, learned=make_decided_tau(BESIDE.fit, 50))
     learned, fixed = policies["learned"], policies["learned, tau 5"]
     assert policies["greedy"] is remote
     assert isinstance(learned, WithTau)
@@ -68,38 +68,38 @@ def test_a_bundle_sets_the_initial_tau() -> None:
     assert BESIDE.job is not None
     traits = JobTraits(taus=BESIDE.job.taus, tau=50, step_s=0.1, up_bytes=1e5, initial_loss=2.3)
     bundle = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), job=traits))
-    assert learned_rule(bundle, BESIDE) == decided_tau(BESIDE.fit, 50)
-    assert learned_rule(bundle, ALONE) is learned_rule(make_bundle(), BESIDE) is None
+    assert make_learned_rule(bundle, BESIDE) == make_decided_tau(BESIDE.fit, 50)
+    assert make_learned_rule(bundle, ALONE) is make_learned_rule(make_bundle(), BESIDE) is None
     fewer = msgspec.structs.replace(BESIDE, job=msgspec.structs.replace(BESIDE.job, taus=(1, 10)))
     with pytest.raises(InvalidBundle, match="this scenario needs tau among 1, 10"):
-        learned_rule(bundle, fewer)
+        make_learned_rule(bundle, fewer)
 
 
 def test_a_bundle_of_another_model_is_refused() -> None:
     """The error names both models and the command that trains the right bundle."""
     other = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), model="rooms"))
     with pytest.raises(InvalidBundle, match=r"for model 'rooms', the scenario uses model 'digits-cnn': .*`drlctl train congested`"):
-        learned_rule(other, ALONE)
+        make_learned_rule(other, ALONE)
 
 
 @pytest.mark.parametrize("name", ["guess", "greedy, tau 3", "guess, tau 5"])
 def test_unknown_names_are_refused(name: str) -> None:
     """The error for an unknown name lists the known ones."""
     with pytest.raises(InvalidInput, match=r"greedy.*adaptive tau"):
-        policies_without_rules([name], BESIDE, KNOWN)
+        strip_tau_rules([name], BESIDE, KNOWN)
     with pytest.raises(InvalidInput, match="unknown policy"):
-        policies_without_rules(["greedy, tau 5"], msgspec.structs.replace(BESIDE, job=None), KNOWN)
+        strip_tau_rules(["greedy, tau 5"], msgspec.structs.replace(BESIDE, job=None), KNOWN)
 
 
 def test_a_transfer_takes_its_bytes_over_the_rate() -> None:
     """On a link with a constant rate, a transfer takes its bytes divided by the rate."""
-    assert mean_transfer_s(ConstantRate(bytes_per_s=1e5), "up", 2e4) == pytest.approx(0.2)
+    assert estimate_transfer_s(ConstantRate(bytes_per_s=1e5), "up", 2e4) == pytest.approx(0.2)
 
 
 def test_the_reference_of_the_differences() -> None:
     """It is the chosen policy, else the first preferred one that takes part, else the first."""
-    assert reference_policy(("edgent", "learned"), "edgent", ("learned",)) == "edgent"
-    assert reference_policy(("edgent", "greedy"), None, ("learned", "greedy")) == "greedy"
-    assert reference_policy(("edgent", "dads"), None, ("learned", "greedy")) == "edgent"
+    assert choose_reference(("edgent", "learned"), "edgent", ("learned",)) == "edgent"
+    assert choose_reference(("edgent", "greedy"), None, ("learned", "greedy")) == "greedy"
+    assert choose_reference(("edgent", "dads"), None, ("learned", "greedy")) == "edgent"
     with pytest.raises(InvalidInput, match="unknown reference 'gredy'"):
-        reference_policy(("greedy",), "gredy", ())
+        choose_reference(("greedy",), "gredy", ())

@@ -20,7 +20,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.progress import Progress, silent
+from drlctl.runtime.progress import Progress, ignore_progress
 from drlctl.workflows.comparison import simulation
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 from drlctl.workflows.spread import Function, Part
@@ -42,7 +42,9 @@ def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> Non
     few = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20))
 
     def trainings(bundles: list[Path]) -> dict[str, int]:
-        _, summary = evaluate_simulated(few, profile, bundles=bundles, names=["greedy"], num_episodes=4, root=tmp_path, progress=silent)
+        _, summary = evaluate_simulated(
+            few, profile, bundles=bundles, names=["greedy"], num_episodes=4, root=tmp_path, progress=ignore_progress
+        )
         assert summary.reference == "greedy"
         return {name: policy.trainings for name, policy in summary.policies.items()}
 
@@ -64,7 +66,7 @@ def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pyt
 
     def evaluate(ray: str) -> dict[str, PolicySummary]:
         _, summary = evaluate_simulated(
-            few, profile, names=["greedy", "edge-only"], num_episodes=5, root=tmp_path, ray=ray, progress=silent
+            few, profile, names=["greedy", "edge-only"], num_episodes=5, root=tmp_path, ray=ray, progress=ignore_progress
         )
         assert summary.simulator == ("event-driven" if needs_fallback else "compiled")
         return {name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None) for name, one in summary.policies.items()}
@@ -85,7 +87,7 @@ def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
     _, summary = evaluate_simulated(
-        few, profile, names=["queue-price"], reference="clairvoyant", num_episodes=96, root=tmp_path, progress=silent
+        few, profile, names=["queue-price"], reference="clairvoyant", num_episodes=96, root=tmp_path, progress=ignore_progress
     )
     regret = summary.policies["queue-price"].difference
     assert regret is not None
@@ -95,7 +97,9 @@ def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
 def test_an_unknown_reference_is_refused(tmp_path: Path) -> None:
     """The error names those that take part."""
     with pytest.raises(InvalidInput, match="greedy"):
-        evaluate_simulated(*resolve("congested", None), names=["greedy"], reference="best", num_episodes=2, root=tmp_path, progress=silent)
+        evaluate_simulated(
+            *resolve("congested", None), names=["greedy"], reference="best", num_episodes=2, root=tmp_path, progress=ignore_progress
+        )
     assert not any(tmp_path.iterdir())
 
 

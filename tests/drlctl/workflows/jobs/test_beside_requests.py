@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
-from drlctl.workflows.jobs.beside_requests import with_times_of
+from drlctl.workflows.jobs.beside_requests import copy_reference_times
 from tests.drlctl.processes import until, up
 
 SCENARIO = """
@@ -39,7 +39,7 @@ def test_only_train_and_serve_trains_its_model() -> None:
     """With another model for the requests, the job has nothing to release."""
     scenario = load_scenario("train-and-serve")
     assert scenario.trains_its_model
-    assert not scenario.of_model("digits-cnn").trains_its_model
+    assert not scenario.replace_model("digits-cnn").trains_its_model
     assert not replace(scenario, job=None).trains_its_model
 
 
@@ -48,9 +48,9 @@ def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:
     first = load_manifest(digits_model)
     slow = {name: replace(info, stage_reference_s=(1.0,) * first.num_stages) for name, info in first.variants.items()}
     later = replace(first, variants=slow)
-    assert with_times_of(first, later) == first
+    assert copy_reference_times(first, later) == first
     other = replace(later, exit_ends=(2, *later.exit_ends[1:]))
-    assert with_times_of(first, other) == other
+    assert copy_reference_times(first, other) == other
 
 
 @pytest.mark.live
@@ -60,7 +60,7 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
     with up(tmp_path, tmp_path / "loop.toml", "--out", str(tmp_path / "runs")) as running, Client() as client:
         (run,) = (tmp_path / "runs").iterdir()
         first = ensure_model("digits-mlp")
-        examples = load_sample(first, "validation").rows(slice(40))
+        examples = load_sample(first, "validation").select_rows(slice(40))
         until(lambda: (run / "weights.safetensors").exists(), 300)
         until(lambda: client.infer(examples.images[0]).version != load_manifest(first).version)
         answers = client.infer_batch(examples.images)

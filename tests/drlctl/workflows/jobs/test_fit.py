@@ -21,7 +21,7 @@ from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
-from drlctl.workflows.jobs.fitting import fit, how_to_go_on, resume
+from drlctl.workflows.jobs.fitting import explain_resuming, fit, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, run_cli, until
@@ -130,12 +130,12 @@ def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         resume(tmp_path / "early", interrupt, unfinished.append)
     assert unfinished == [FitRun(folder=str(tmp_path / "early"), emulated=unfinished[0].emulated, jobs=(), unplayed=("one", "other"))] * 2
-    assert "0 of 2 jobs are finished" in how_to_go_on(unfinished[0])
-    assert "one has no saved state yet" in how_to_go_on(unfinished[0])
-    assert "prints the table again" in how_to_go_on(msgspec.structs.replace(unfinished[0], unplayed=()))
+    assert "0 of 2 jobs are finished" in explain_resuming(unfinished[0])
+    assert "one has no saved state yet" in explain_resuming(unfinished[0])
+    assert "prints the table again" in explain_resuming(msgspec.structs.replace(unfinished[0], unplayed=()))
     (tmp_path / "early" / "nodes" / "one" / "cloud").mkdir(parents=True)
     (tmp_path / "early" / "nodes" / "one" / "cloud" / "records.json").touch()
-    assert f"--resume {tmp_path / 'early'}` continues from there" in how_to_go_on(unfinished[0])
+    assert f"--resume {tmp_path / 'early'}` continues from there" in explain_resuming(unfinished[0])
 
 
 @pytest.mark.slow

@@ -20,14 +20,14 @@ from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.topology import Topology
-from drlctl.runtime.training.model import job_of_model
+from drlctl.runtime.training.model import build_model_job
 from drlctl.runtime.training.profile.convergence import PowerLaw
-from drlctl.runtime.training.profile.job_profile import job_digest
+from drlctl.runtime.training.profile.job_profile import hash_job
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles import job_profiling
-from drlctl.workflows.profiles.job_profiling import job_lines, profile_job_live
+from drlctl.workflows.profiles.job_profiling import describe_job_profile, profile_job_live
 from tests.drlctl.processes import until
 
 pytestmark = pytest.mark.live
@@ -71,7 +71,7 @@ def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatc
     assert phases == [
         f"recording rounds with {taus} for up to 1 s" for taus in ("changing taus", "tau 3", "changing taus", *["adaptive tau"] * 2)
     ]
-    assert measured.digest == job_digest(JOB)
+    assert measured.digest == hash_job(JOB)
     assert 0 < measured.step_s < 1
     assert 0 < 0.5 * measured.down_bytes < measured.up_bytes < 2 * measured.down_bytes  # both consist of the weights
     assert [off.held_out for off in measured.errors] == [False, False, False, True, True]
@@ -79,7 +79,7 @@ def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatc
     assert measured.loss_model.surface[1] != PowerLaw()  # beta; a single client has neither rho nor delta
     assert all(off.num_rounds > 0 and off.mean_relative <= off.worst_relative for off in measured.errors)
     assert measured.errors[-1].tau == 3
-    assert "tau 3 (held out)" in job_lines(measured)[-1]
+    assert "tau 3 (held out)" in describe_job_profile(measured)[-1]
 
 
 def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> None:
@@ -88,7 +88,7 @@ def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> 
 
 
 def test_a_job_that_fails_after_its_start_is_reported_once(nodes: RunningNodes, caplog: pytest.LogCaptureFixture) -> None:
-    resolved, start = job_of_model(JOB)
+    resolved, start = build_model_job(JOB)
     with LiveJob(resolved, assign_roles(JOB, nodes.upstreams, nodes.addresses), start=start) as job:
         job.begin(0)
         job.decide(10**6)
@@ -138,7 +138,7 @@ def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
 @pytest.mark.slow
 def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None:
     """A job can be cancelled while nodes load it."""
-    job, start = job_of_model(JOB)
+    job, start = build_model_job(JOB)
     with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
         session.stop()  # an answer means that all nodes are connected
         nodes.processes["device"].signal(signal.SIGSTOP)

@@ -17,7 +17,7 @@ from torch import nn
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
-from drlctl.experiments.studies.fit.report import fit_report
+from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.operate.releasing import release_trained
@@ -27,7 +27,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.training.model import job_of_model, save_result
+from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.workflows.jobs.beside_requests import VersionReleaser
 from drlctl.workflows.jobs.version_judge import VersionJudge
 from tests.runtime.training.wires import wires
@@ -74,7 +74,7 @@ def write_parts(folder: Path, crack_share: float = 0.05, signals: Any = ((0.5, 0
 
 
 def train(files: dict[str, Path], **changes: Any) -> tuple[FitReport, np.ndarray]:
-    job, start = job_of_model(replace(JOB, **changes))
+    job, start = build_model_job(replace(JOB, **changes))
     with wires(job, start=start, own=files) as nodes:
         return nodes.run(), nodes.weights
 
@@ -85,7 +85,7 @@ def judge(report: FitReport) -> VersionComparison:
 
 
 def show(report: FitReport) -> str:
-    print_report(fit_report(FitRun(folder="", emulated=(), jobs=(summarise_fit(JOB, report.records),)), {}), text := io.StringIO())
+    print_report(make_fit_report(FitRun(folder="", emulated=(), jobs=(summarise_fit(JOB, report.records),)), {}), text := io.StringIO())
     return text.getvalue()
 
 
@@ -121,7 +121,7 @@ def test_a_version_that_helps_all_is_better(tmp_path: Path) -> None:
 
 
 def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(tmp_path: Path) -> None:
-    job, start = job_of_model(replace(JOB, rounds=4, folder=str(tmp_path / "j")))
+    job, start = build_model_job(replace(JOB, rounds=4, folder=str(tmp_path / "j")))
     files = write_parts(tmp_path)
     away = {"device-2"}
     with wires(job, lambda source, *_: int(source not in away), start, files) as nodes:
@@ -162,7 +162,7 @@ def move_threshold(threshold: float) -> tuple[np.ndarray, np.ndarray]:
 
 @pytest.fixture
 def divided(tmp_path: Path) -> FitJob:
-    return job_of_model(replace(JOB, data=replace(OWN, source=str(write_parts(tmp_path, 0.1)["device-0"]), partition="iid"))).job
+    return build_model_job(replace(JOB, data=replace(OWN, source=str(write_parts(tmp_path, 0.1)["device-0"]), partition="iid"))).job
 
 
 def test_a_job_beside_requests_does_not_release_a_blind_model(divided: FitJob, tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ def test_the_report_says_why_a_client_fails_in_every_round(tmp_path: Path, archi
 
 
 def test_the_report_counts_a_failed_attempt(tmp_path: Path) -> None:
-    job, start = job_of_model(replace(JOB, round_deadline_s=3.0))
+    job, start = build_model_job(replace(JOB, round_deadline_s=3.0))
     arrivals = iter([0, 0, 0])
     with wires(job, lambda _, __, sent: next(arrivals, 1) if isinstance(sent, Contribution) else 1, start, write_parts(tmp_path)) as nodes:
         assert "1 of 2 rounds went without attempt 1: no quorum by the deadline" in show(nodes.run())
@@ -218,7 +218,7 @@ def test_secure_aggregation_says_what_it_cannot_sum(tmp_path: Path, model: str, 
 
 @pytest.mark.parametrize("lost", [Contribution, Revealed])
 def test_secure_aggregation_hides_the_classes_of_a_client_even_if_the_comparison_fails(tmp_path: Path, lost: type) -> None:
-    job, start = job_of_model(replace(JOB, secure_aggregation=True, round_deadline_s=30.0))
+    job, start = build_model_job(replace(JOB, secure_aggregation=True, round_deadline_s=30.0))
     num_rows = []
 
     def fate(source: str, target: str, message: Message) -> int:

@@ -18,7 +18,7 @@ from drlctl.commands.fit_options import as_settings, load_site_job
 from drlctl.envs.job_config import TAUS, JobConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run
-from drlctl.operate.founding import new_token, prepare_site
+from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
 from drlctl.runtime.errors import NotAllowed
@@ -81,7 +81,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
 
     with use_home(tmp_path / "laptop"):
         assert "join as a trainer" in run("fit --model shades", 78)
-        run(f"join {new_token(site, 'trainer', 600.0)[0]} --name ada")
+        run(f"join {issue_token(site, 'trainer', 600.0)[0]} --name ada")
         assert "is no site" in run("fit --model shades --release", 78)
         run("fit --model shades --no-build --name remote")
         assert len(read_rounds("remote")) == 10, "the site's [fit] holds for a trainer too"

@@ -7,17 +7,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.envs.make import shipped_profile
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.profiles import files, profiling
-from drlctl.workflows.profiles.files import find_pair, new_profile_path, profile_path
+from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
 from tests.envs.profiles import make_profile
 
 CONGESTED = load_scenario("congested")
-SHIPPED = shipped_profile("digits-cnn")
+SHIPPED = load_shipped_profile("digits-cnn")
 MINE = Scenario(name="mine")
 """A scenario with real links, which the shipped profile does not fit."""
 
@@ -35,9 +35,9 @@ def test_own_profiles_come_before_the_shipped_one(capsys: pytest.CaptureFixture[
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)
     assert "comes with drlctl" in capsys.readouterr().err
     earlier, own, given = (msgspec.structs.replace(make_profile(), measured_on=name) for name in ("earlier", "own", "given"))
-    save_profile(earlier, profile_path("congested"))
+    save_profile(earlier, get_profile_path("congested"))
     assert find_pair(CONGESTED) == (CONGESTED, earlier)
-    save_profile(own, profile_path("digits-cnn"))
+    save_profile(own, get_profile_path("digits-cnn"))
     assert find_pair(CONGESTED) == (CONGESTED, own)
     save_profile(given, Path("given.json"))
     assert find_pair(CONGESTED, path=Path("given.json")) == (CONGESTED, given)
@@ -57,7 +57,7 @@ def test_a_profile_decides_the_model() -> None:
 def test_a_model_that_was_built_again_needs_a_new_profile(digits_model: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A profile with a variant that the model no longer has is not used."""
     variants = {**SHIPPED.variants, "pruned": SHIPPED.variants["int8"]}
-    path = profile_path("digits-cnn")
+    path = get_profile_path("digits-cnn")
     save_profile(msgspec.structs.replace(SHIPPED, variants=variants), path)
     with pytest.raises(InvalidProfile, match=r"built again .*drlctl profile --model digits-cnn"):
         find_pair(CONGESTED, path=path)
@@ -76,12 +76,12 @@ def test_a_users_model_is_built_before_its_profile_is_checked(digits_model: Path
     monkeypatch.setattr(files, "ensure_model", build)
     monkeypatch.setattr(files, "_has_results_of", lambda profile, directory: True)  # this host's build has other weights
     mine = msgspec.structs.replace(SHIPPED, model="mine", host_full_model_s=0.005)
-    save_profile(msgspec.structs.replace(mine, exit_ends=tuple(end + 1 for end in SHIPPED.exit_ends)), profile_path("mine"))
+    save_profile(msgspec.structs.replace(mine, exit_ends=tuple(end + 1 for end in SHIPPED.exit_ends)), get_profile_path("mine"))
     assert find_pair(CONGESTED, "mine") is None
-    assert new_profile_path("mine", CONGESTED) == profile_path("mine")
-    save_profile(mine, profile_path("mine"))
+    assert choose_profile_path("mine", CONGESTED) == get_profile_path("mine")
+    save_profile(mine, get_profile_path("mine"))
     assert find_pair(CONGESTED, "mine") is not None
-    assert new_profile_path("mine", CONGESTED) != profile_path("mine")
+    assert choose_profile_path("mine", CONGESTED) != get_profile_path("mine")
     assert set(built) == {"mine"}
 
 
@@ -108,7 +108,7 @@ def test_a_missing_profile_is_measured_once(monkeypatch: pytest.MonkeyPatch, cap
 def test_a_measurement_for_one_scenario_replaces_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the model's profile lacks a measurement that a scenario needs, this scenario gets a profile of its own."""
     monkeypatch.setattr(profiling, "profile_live", lambda scenario, progress: (make_profile(scenario), None))
-    save_profile(SHIPPED, profile_path("digits-cnn"))
+    save_profile(SHIPPED, get_profile_path("digits-cnn"))
     assert profiling.ensure_pair(MINE) == (MINE, make_profile(MINE))
     assert find_pair(MINE) == (MINE, make_profile(MINE))
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)

@@ -9,21 +9,21 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.learned.hardware import hardware_of
+from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.controller.recorder import Recorded
-from drlctl.envs.cost.ranges import shortest_gap_s
+from drlctl.envs.cost.ranges import compute_shortest_gap_s
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.make import make_sim
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
-from drlctl.envs.simulation.variation import with_edge_load
+from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import draw_requests
-from drlctl.policy.generalist import within_profile
+from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
-from drlctl.runtime.profiling.reference import manifest_profile
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.profiling.reference import build_manifest_profile
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
@@ -33,7 +33,7 @@ from tests.runtime.protocol_helpers import tiny_manifest
 
 MANIFEST = replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))
 """It takes 31 ms on the host that built it."""
-REFERENCE = manifest_profile(MANIFEST)
+REFERENCE = build_manifest_profile(MANIFEST)
 STEADY_S = np.arange(200) / 5
 
 
@@ -50,7 +50,7 @@ def requests_at(times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: b
         speeds=speeds,
         reason="policy",
         digest="",
-        ended=ended_of(1, Outcome(request_id=1, status="ok", latency_s=0.004, deadline_s=0.5)),
+        ended=summarise_outcome(1, Outcome(request_id=1, status="ok", latency_s=0.004, deadline_s=0.5)),
         cost=0.0,
     )
     return [replace(one, at_s=float(at_s)) for at_s in times_s]
@@ -58,7 +58,7 @@ def requests_at(times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: b
 
 def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] = ()) -> Pair:
     """The world of some devices, of which the first is the usual one."""
-    described = within_profile(load_scenario("local", settings=settings), REFERENCE)
+    described = restrict_to_profile(load_scenario("local", settings=settings), REFERENCE)
     devices = [Timeline(requests) for requests in recorded]
     devices[0].watch_slow_edges(REFERENCE.host_full_model_s)
     topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
@@ -77,7 +77,7 @@ def draw_gaps_s(world: Pair, device: int = 0) -> np.ndarray:
 
 def test_the_world_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path: Path) -> None:
     world = measure(tmp_path, requests_at(STEADY_S, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04))
-    link = hardware_of(*world).links["uplink"]
+    link = derive_hardware(*world).links["uplink"]
     assert (link.rate_bytes_per_s, link.delay_s, link.emulated) == (pytest.approx(2e5), 0.04, False)
     assert draw_gaps_s(world) == pytest.approx(0.2)
     assert world.scenario.workload.deadline_s == 0.5
@@ -86,7 +86,7 @@ def test_the_world_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path
 def test_bursts_stay_and_are_no_drift_and_a_night_is_shortened(tmp_path: Path) -> None:
     world = measure(tmp_path, requests_at([*np.arange(100) / 50, *np.arange(100) + 36_000]))
     assert set(draw_gaps_s(world).round(3)) == {0.02, 1.0, 10.0}
-    assert shortest_gap_s(world.scenario) <= 0.02
+    assert compute_shortest_gap_s(world.scenario) <= 0.02
 
 
 def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cl
 def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -> None:
     one_core = [replace(one, speeds={**one.speeds, "edge": TierSpeed(Speed())}) for one in requests_at(STEADY_S, tensor_bytes=1000)]
     scenario, profile = measure(tmp_path, one_core)
-    sim = VectorSim(replace(scenario, background=with_edge_load(scenario, profile, 0.6)), profile, 8, pool_size=1)
+    sim = VectorSim(replace(scenario, background=scale_background(scenario, profile, 0.6)), profile, 8, pool_size=1)
     sim.reset(range(8))
     seen = [sim.step(np.zeros(8, np.int64)).raw.neighbours_load for _ in range(100)]
     assert np.mean(seen[10:]) == pytest.approx(0.6, rel=0.1)

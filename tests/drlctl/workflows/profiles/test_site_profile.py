@@ -13,21 +13,21 @@ from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.generalist import measure_reference, within_profile
+from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, manifest_profile, reference_profile
-from drlctl.runtime.protocol.reports.feedback import ended_of
+from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, build_manifest_profile, build_reference_profile
+from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
-REFERENCE = manifest_profile(tiny_manifest())
+REFERENCE = build_manifest_profile(tiny_manifest())
 """The model takes 31 ms on the host that built it."""
 LOCAL = load_scenario("local")
 
@@ -36,7 +36,7 @@ def record_on_edge(compute_s: float = 0.062, **seen: object) -> Recorded:
     """A request on a site without a cloud.  Its link has an overhead of 3 ms, and its device one of 5 ms."""
     transfer_s = 10_000 / 2e5 + make_observation().answer_bytes / 2.5e6 + 2 * 0.04 + 0.003
     parts = Breakdown(decision_s=0.005, compute_s=(0.0, compute_s, 0.0), transfer_s=(transfer_s, 0.0))
-    decision = REFERENCE.on_each_tier("fp32")[1]
+    decision = REFERENCE.list_tier_decisions("fp32")[1]
     outcome = Outcome(
         request_id=1, status="ok", latency_s=parts.total_s(), deadline_s=2.0, decision=decision, breakdown=parts, link_bytes=(10_000, 0)
     )
@@ -48,7 +48,7 @@ def record_on_edge(compute_s: float = 0.062, **seen: object) -> Recorded:
         memory_bytes={"device": 10**8, "edge": 10**9},
         reason="policy",
         digest="",
-        ended=ended_of(1, outcome),
+        ended=summarise_outcome(1, outcome),
         cost=0.0,
     )
 
@@ -75,7 +75,7 @@ def test_absurd_times_give_a_profile_that_can_be_read(compute_s: float) -> None:
 def test_pictures_have_the_recorded_size_and_their_decoding_gains_nothing_from_threads() -> None:
     request = record_on_edge(file_bytes=300_000)
     request.speeds["edge"] = TierSpeed(Speed((("fp32", 0.5),), speedup=2.0), num_cores=4)
-    profile = fit_to_requests(manifest_profile(replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))), LOCAL, [request])
+    profile = fit_to_requests(build_manifest_profile(replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))), LOCAL, [request])
     assert profile.input_bytes == 300_000
     assert profile.machines["edge"].cores.speedup == pytest.approx((2 + 31) / (2 + 15.5))
 
@@ -88,7 +88,7 @@ def test_the_profile_of_an_emulated_site_says_so() -> None:
 def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
     folder = ReleaseFolder(tmp_path)
     description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])
-    model_dir = folder.model_dir(folder.add_model(digits_model))
+    model_dir = folder.get_model_dir(folder.add_model(digits_model))
     profile = fit_to_requests(complete_reference(measure_reference(model_dir, description), model_dir), description, [record_on_edge()])
     assert list(profile.variants) == ["fp32", "int8"]
     for info in profile.variants.values():
@@ -99,7 +99,7 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
         assert codec.encode_s["device"][0] == pytest.approx(5 * codec.encode_s["edge"][0])
         assert codec.correct["test"][0][-1].count("1") < info.correct["test"][-1].count("1")
     assert min(profile.lookup_s, profile.thumbnail_s, profile.edge_lookup_s_per_byte) > 0
-    decisions = build_cost_model(profile, within_profile(description, profile)).decisions
+    decisions = build_cost_model(profile, restrict_to_profile(description, profile)).decisions
     assert {decision.codec for decision in decisions} == {"identity", "int8", "jpeg20"}
 
 
@@ -109,7 +109,7 @@ def test_a_codec_loses_the_answers_that_the_evidence_says(digits_model: Path, tm
         techniques=("jpeg75",), num_examples=98, num_changed=24, bound=1, worst_class="", lack="", saved_time=0, saved_traffic=0
     )
     write_manifest(replace(load_manifest(model_dir), lossy_choices={"jpeg75": evidence}), model_dir)
-    info = reference_profile(model_dir, ["jpeg75"]).variants["fp32"]
+    info = build_reference_profile(model_dir, ["jpeg75"]).variants["fp32"]
     assert info.codecs["jpeg75"].correct["test"][0][-1].count("1") == pytest.approx(0.75 * info.correct["test"][-1].count("1"), abs=1)
 
 

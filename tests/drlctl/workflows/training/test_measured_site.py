@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.controller.recorder import Recorder
-from drlctl.envs.cost.catalogue import decisions_digest
-from drlctl.envs.workload import mean_rate_per_s
+from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.keys.identity import OwnKey, new_seed
-from drlctl.site.folder import measured_dir
-from drlctl.site.members import changing_members
+from drlctl.runtime.keys.identity import OwnKey, generate_seed
+from drlctl.site.folder import get_measured_dir
+from drlctl.site.members import edit_members
 from drlctl.workflows.profiles.recorded_world import Timeline
-from drlctl.workflows.training.measured_site import _choose_devices, measured_site, read_timelines
+from drlctl.workflows.training.measured_site import _choose_devices, fit_site_world, read_timelines
 from drlctl.workflows.training.site_offer import may_offer
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
@@ -32,32 +32,32 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
     prepare_site(tmp_path)
     publish(tmp_path, [digits_model], settings=["objective.error=7", "techniques.early_exit=true"])
     with pytest.raises(InvalidInput, match="no device can be measured"):
-        measured_site(tmp_path)
+        fit_site_world(tmp_path)
     with pytest.raises(InvalidInput, match="digits-cnn"):
-        measured_site(tmp_path, "digits")
+        fit_site_world(tmp_path, "digits")
 
     manifest = load_manifest(digits_model)
-    with closing(Recorder(measured_dir(tmp_path))) as recorder, changing_members(tmp_path) as members:
+    with closing(Recorder(get_measured_dir(tmp_path))) as recorder, edit_members(tmp_path) as members:
         for name, gap_s, busy_s in (("busy", 0.1, 0.05), ("quiet", 5.0, 2.0), ("removed", 0.1, 0.0)):
             if name != "removed":
-                members.add(name, OwnKey(new_seed()).public, "device")
+                members.add(name, OwnKey(generate_seed()).public, "device")
             requests = requests_at(np.arange(120) * gap_s)
             seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
             ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0))
             recorder.add([replace(request, device=name, observation=seen, ended=ended) for request in requests])
         until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 360)
-    found = measured_site(tmp_path, settings=["workload.deadline_s=0.9"])
+    found = fit_site_world(tmp_path, settings=["workload.deadline_s=0.9"])
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
     assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
     assert "other models and devices use 10% of an edge" in " ".join(found.notices), "0.4 of 4 cores"
-    assert mean_rate_per_s(scenario.background) > 0
+    assert compute_mean_rate_per_s(scenario.background) > 0
     assert any(notice.startswith("left out: device quiet") for notice in found.notices)
 
     released = found.policy.bundle
     catalogue = released.manifest.cost_model
     first_exits = catalogue.restrict([decision for decision in catalogue.decisions if decision.exit == 0])
-    inaccurate = replace(released.manifest, cost_model=first_exits, catalogue_digest=decisions_digest(first_exits.decisions))
+    inaccurate = replace(released.manifest, cost_model=first_exits, catalogue_digest=hash_decisions(first_exits.decisions))
     for manifest_of_bundle, is_offered in ((released.manifest, True), (inaccurate, False)):
         save_bundle(replace(released, manifest=manifest_of_bundle), tmp_path / "trained")
         assert may_offer(found, tmp_path / "trained") == is_offered

@@ -7,34 +7,34 @@ from pathlib import Path
 import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
-from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig, config_of
-from drlctl.envs.scenario import load_scenario, with_settings
+from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig, build_config
+from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.progress import silent
-from drlctl.workflows.training.policy_training import Training, forget_checkpoints, free_folder, seeds_table, train_seeds
+from drlctl.runtime.progress import ignore_progress
+from drlctl.workflows.training.policy_training import Training, find_free_folder, forget_checkpoints, tabulate_seeds, train_seeds
 from tests.agents.scenarios import short_scenario
 from tests.envs.profiles import make_profile
 
 
 def _training(timesteps: int = 128) -> Training:
     scenario, config = short_scenario(20), PPOConfig(n_steps=8, batch_size=64, n_epochs=1)
-    scenario = with_settings(scenario, ["training.num_envs=8"])
+    scenario = override_settings(scenario, ["training.num_envs=8"])
     return Training(scenario=scenario, profile=make_profile(scenario), timesteps=timesteps, config=config)
 
 
 @pytest.mark.slow
 def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two seeds leave two bundles.  The next training gets another folder, and a resumed one must have the same arguments."""
-    monkeypatch.setattr("drlctl.workflows.spread.usable_processors", lambda: 1.0)
+    monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1.0)
     out = tmp_path / "train"
-    assert free_folder(out) == out
-    results = train_seeds(_training(), [3, 4], out, "", silent)
+    assert find_free_folder(out) == out
+    results = train_seeds(_training(), [3, 4], out, "", ignore_progress)
     assert [(one.seed, one.bundle) for one in results] == [(3, str(out / "seed-3" / "bundle")), (4, str(out / "seed-4" / "bundle"))]
     assert load_bundle(Path(results[1].bundle)).manifest.provenance.seed == 4
-    assert [row[0] for row in seeds_table(results).rows] == ["3", "4"]
-    assert free_folder(out) == tmp_path / "train-2"
+    assert [row[0] for row in tabulate_seeds(results).rows] == ["3", "4"]
+    assert find_free_folder(out) == tmp_path / "train-2"
     with pytest.raises(InvalidInput, match="different now: timesteps"):
-        train_seeds(_training(256), [3], out / "seed-3", "", silent)
+        train_seeds(_training(256), [3], out / "seed-3", "", ignore_progress)
     forget_checkpoints(out)
     assert not list(out.glob("*/checkpoint.zip"))
     assert Path(results[0].bundle).exists()
@@ -42,7 +42,7 @@ def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.Monk
 
 def _config(algo: Algorithm, *changes: str) -> PPOConfig | DQNConfig:
     scenario = load_scenario("calm", settings=[f"training.settings.{change}" for change in changes])
-    return config_of(algo, scenario.training.settings)
+    return build_config(algo, scenario.training.settings)
 
 
 def test_settings_are_checked() -> None:

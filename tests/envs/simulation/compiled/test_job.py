@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import valid_decisions
-from drlctl.envs.cost.training_job import TrainingJob, training_job
+from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.training_job import TrainingJob, build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
@@ -53,7 +53,7 @@ def constant() -> Scenario:
 
 
 def make_sim(scenario: Scenario, profile: Profile, job: TrainingJob | None, num_envs: int = 2) -> VectorSim:
-    return VectorSim(*with_job(scenario, profile, job), num_envs, decisions=valid_decisions(profile), pool_size=num_envs)
+    return VectorSim(*with_job(scenario, profile, job), num_envs, decisions=list_valid_decisions(profile), pool_size=num_envs)
 
 
 def actions_for(sim: VectorSim) -> np.ndarray:
@@ -144,15 +144,15 @@ def test_a_profile_has_the_times_of_the_recorded_rounds() -> None:
 def test_a_profile_of_another_job_is_refused() -> None:
     """A profile of another job is refused, but one with other values of tau is accepted."""
     scenario, profile = with_job(constant(), make_profile(constant()), JOB)
-    assert training_job(scenario, profile) == JOB
+    assert build_training_job(scenario, profile) == JOB
     longer = msgspec.structs.replace(scenario.fit, tau=TauSpec(tau=5, max_tau=50), rounds=3)
-    assert training_job(scenario.of_fit(longer), profile) is not None
-    other = scenario.of_fit(msgspec.structs.replace(scenario.fit, seed=1))
+    assert build_training_job(scenario.replace_fit(longer), profile) is not None
+    other = scenario.replace_fit(msgspec.structs.replace(scenario.fit, seed=1))
     assert profile.job is not None
     old = msgspec.structs.replace(profile, job=msgspec.structs.replace(profile.job, loss_model=None))
     for wrong, known in ((other, profile), (scenario, msgspec.structs.replace(profile, job=None)), (scenario, old)):
         with pytest.raises(InvalidProfile, match="drlctl profile congested"):
-            training_job(wrong, known)
+            build_training_job(wrong, known)
 
 
 def test_adaptive_tau_pays_for_its_measurements() -> None:

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
 
-from drlctl.envs.cost.model import build_cost_model, valid_decisions
+from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.objective import TRAINING_TERM, Objective, cost
+from drlctl.envs.objective import TRAINING_TERM, Objective, compute_cost
 from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario
@@ -40,7 +40,7 @@ def scenario(num_requests: int = 120) -> Scenario:
 
 def make_sim(kind: type[VectorSim] | type[EventSim], job: TrainingJob | None = BESIDE) -> VectorSim | EventSim:
     profile = without_overheads(make_profile(scenario()))
-    return kind(*with_job(scenario(), profile, job), len(SEEDS), decisions=valid_decisions(profile)[:40])
+    return kind(*with_job(scenario(), profile, job), len(SEEDS), decisions=list_valid_decisions(profile)[:40])
 
 
 SIMULATORS = pytest.mark.parametrize("kind", [VectorSim, EventSim])
@@ -50,7 +50,7 @@ def test_the_view_changes_when_weights_arrive() -> None:
     """The view changes when a round's weights arrive, and a tau is due until one is decided, and a second later again."""
     observer, zero = JobObserver(1), np.zeros(1)
     observer.start(np.array([5]), np.array([2.0]))
-    observer.decided(np.array([1.0]), np.array([True]))
+    observer.note_decision(np.array([1.0]), np.array([True]))
     observer.begin(np.array([0]), np.array([1.5]), np.array([20]), np.array([1.25]), np.array([0.4]))
     before = job_view(observer.observe(np.array([1.4]), np.array([20.0]), np.array([10.0])), 0)
     assert (before.num_rounds, before.tau, before.num_steps, before.loss, before.since_s) == (0, 5, 5, 2.0, 1.4)
@@ -59,7 +59,7 @@ def test_the_view_changes_when_weights_arrive() -> None:
     assert (after.num_rounds, after.tau, after.num_steps, after.since_s, after.last_round_s) == (1, 20, 3, 0.5, 1.5)
     assert (after.loss, after.loss_drop, after.tau_due) == (1.25, 0.75, True)
     assert (before.drift, after.drift) == (0.0, 0.4)
-    observer.decided(np.array([2.0]), np.array([True]))
+    observer.note_decision(np.array([2.0]), np.array([True]))
     assert not job_view(observer.observe(np.array([2.1]), np.array([16.0]), zero), 0).tau_due
     assert job_view(observer.observe(np.array([3.0]), np.array([7.0]), zero), 0).tau_due
 
@@ -96,7 +96,7 @@ def make_env() -> OffloadEnv:
     """The single environment with the same job."""
     profile = without_overheads(make_profile(scenario()))
     beside, known = with_job(scenario(), profile, BESIDE)
-    return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, valid_decisions(profile)[:40]))
+    return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, list_valid_decisions(profile)[:40]))
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
@@ -107,7 +107,7 @@ def test_the_environment_is_gymnasium_s() -> None:
     env.reset(seed=3)
     assert env.action_masks().shape == (40 + 3,)
     profile = without_overheads(make_profile(scenario()))
-    vector = OffloadVectorEnv(*with_job(scenario(), profile, BESIDE), 2, decisions=valid_decisions(profile)[:40])
+    vector = OffloadVectorEnv(*with_job(scenario(), profile, BESIDE), 2, decisions=list_valid_decisions(profile)[:40])
     vector.reset(seed=3)
     vector.step(vector.action_space.sample())
     assert vector.action_masks().shape == (2, 40 + 3)
@@ -129,5 +129,5 @@ def test_single_and_compiled_environments_agree() -> None:
     assert done
     assert len(outcomes) == 120
     assert training == pytest.approx(3.0 * sum(step.loss_drop[0] for step in vector))
-    paid = sum(cost(scenario().objective, outcome) for outcome in outcomes)
+    paid = sum(compute_cost(scenario().objective, outcome) for outcome in outcomes)
     assert sum(rewards) == pytest.approx(training - paid)

@@ -8,8 +8,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import valid_decisions
-from drlctl.envs.objective import Objective, cost
+from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.objective import Objective, compute_cost
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -123,7 +123,7 @@ def random_actions(num_decisions: int, num_requests: int = 300, num_envs: int = 
 def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
     """A seed's episode does not depend on the other environments."""
     scenario, profile = busy_scenario(), make_profile()
-    decisions = valid_decisions(profile)
+    decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
     both = run_episode(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions), actions)
     alone = VectorSim(scenario, profile, 1, decisions=decisions, pool_size=1)
@@ -138,7 +138,7 @@ def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
 def test_every_request_of_every_episode_ends_once() -> None:
     """In every episode each request ends once, and the next one starts with empty queues."""
     scenario, profile = busy_scenario(), make_profile()
-    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=valid_decisions(profile), pool_size=8)
+    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=8)
     sim.reset(SEEDS)
     num_ended = 0
     for row in random_actions(len(sim.decisions), 3 * sim.num_requests):
@@ -155,7 +155,7 @@ def test_every_request_of_every_episode_ends_once() -> None:
 def test_the_same_seeds_give_the_same_episodes() -> None:
     """The same seeds repeat all episodes, also later ones, and other seeds give others."""
     scenario, profile = busy_scenario(), make_profile()
-    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=valid_decisions(profile), pool_size=4)
+    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=4)
     actions = random_actions(len(sim.decisions), 2 * sim.num_requests)
 
     def rewards(seeds: tuple[int, int]) -> np.ndarray:
@@ -170,7 +170,7 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
 def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
     """The pending cost is the cost of the requests in flight if all later ones are dropped."""
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())
-    decisions = valid_decisions(profile)
+    decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
     sim, watched = (VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1) for _ in range(2))
     sim.reset(SEEDS)
@@ -187,7 +187,7 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
             for env, seed in enumerate(SEEDS):
                 decided = {k: decisions[a] for k, a in enumerate(actions[: index + 1, env])}
                 outcomes = EventSystem(scenario, profile).replay(seed, decided)
-                left = [cost(scenario.objective, o) for o in outcomes if o.request_id <= index and o.request_id not in ended[env]]
+                left = [compute_cost(scenario.objective, o) for o in outcomes if o.request_id <= index and o.request_id not in ended[env]]
                 assert pending[env] == pytest.approx(sum(left), abs=1e-9)
                 assert left
 
@@ -195,7 +195,7 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
 def test_errors_may_be_expectations() -> None:
     """With `expected_error` an answer costs its exit's average error, otherwise 0 or 1 times the weight of errors."""
     scenario, profile = changed(topology__hedge=False), make_profile()
-    decisions = valid_decisions(profile)
+    decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
     sims = [VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=flag, pool_size=1) for flag in (False, True)]
     realised, expected = (run_episode(sim, actions) for sim in sims)
@@ -222,6 +222,6 @@ def test_impossible_demands_are_refused() -> None:
         with pytest.raises(InvalidDecision, match="expected 2 actions"):
             sim.step(np.array(actions))
     with pytest.raises(ValueError, match="one seed for each"):
-        VectorSim(busy_scenario(), profile, 2, decisions=valid_decisions(profile)).reset([1])
+        VectorSim(busy_scenario(), profile, 2, decisions=list_valid_decisions(profile)).reset([1])
     with pytest.raises(InvalidProfile, match="no accuracy"):
         VectorSim(busy_scenario(), profile, 2, split="unheard-of")

@@ -40,7 +40,7 @@ def run_episode(
     """Run an episode in which request k is decided as `chosen[k]`."""
     episode = EventEpisode(SimulationConstants(scenario, profile, "validation", examples), seed)
     observations = []
-    while (ask := episode.next_request()) is not None:
+    while (ask := episode.take_next_request()) is not None:
         observations.append(ask.observation)
         if ask.needs_decision:
             episode.decide(ask.observation.request_id, chosen[ask.observation.request_id])

@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import valid_decisions
-from drlctl.envs.objective import cost
+from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.objective import compute_cost
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -28,12 +28,12 @@ def scenario() -> Scenario:
 def made(*, expected_error: bool = False) -> EventSim:
     """Two environments with all decisions."""
     profile = make_profile()
-    return EventSim(scenario(), profile, len(SEEDS), decisions=valid_decisions(profile), expected_error=expected_error)
+    return EventSim(scenario(), profile, len(SEEDS), decisions=list_valid_decisions(profile), expected_error=expected_error)
 
 
 def actions(num_steps: int) -> np.ndarray:
     """Random decisions."""
-    return np.random.default_rng(0).integers(len(valid_decisions(make_profile())), size=(num_steps, len(SEEDS)))
+    return np.random.default_rng(0).integers(len(list_valid_decisions(make_profile())), size=(num_steps, len(SEEDS)))
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ def test_rewards_are_the_costs_of_the_typed_system() -> None:
         chosen = {request: sim.decisions[action] for request, action in decided[env].items()}
         outcomes = EventSystem(scenario(), make_profile()).replay(seed, chosen)
         assert any(outcome.status == "overload" for outcome in outcomes)
-        assert total[env] == pytest.approx(-sum(cost(scenario().objective, outcome) for outcome in outcomes))
+        assert total[env] == pytest.approx(-sum(compute_cost(scenario().objective, outcome) for outcome in outcomes))
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.make import shipped_profile
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
@@ -30,7 +30,7 @@ def scenario_of(num_devices: int, num_requests: int = 80, **topology: object) ->
 
 def first_latencies_s(scenario: Scenario, beside: Decision) -> list[float]:
     """The latencies of the first device, which sends everything to the edge while the others decide as `beside`."""
-    system = EventSystem(scenario, shipped_profile("digits-cnn"))
+    system = EventSystem(scenario, load_shipped_profile("digits-cnn"))
     step = system.reset(5)
     outcomes = list(step.outcomes)
     while step.observation is not None:
@@ -70,7 +70,7 @@ class Alternating:
 
 
 def test_each_device_has_its_own_copy_of_a_policy() -> None:
-    system = EventSystem(scenario_of(3, num_requests=10), shipped_profile("digits-cnn"))
+    system = EventSystem(scenario_of(3, num_requests=10), load_shipped_profile("digits-cnn"))
     episode = run_on_all_devices(system, Alternating(), 5, num_requests=30)
     assert [episode.choices[request_id].decision for request_id in range(30)] == [ON_EDGE, ON_DEVICE] * 15
 
@@ -78,7 +78,7 @@ def test_each_device_has_its_own_copy_of_a_policy() -> None:
 @pytest.mark.parametrize("simulator", [VectorSim, EventSim])
 def test_steps_decide_the_requests_of_all_devices_as_they_arrive(simulator: type[VectorSim | EventSim]) -> None:
     scenario = scenario_of(3, num_requests=10)
-    sim = simulator(scenario, shipped_profile("digits-cnn"), num_envs=1)
+    sim = simulator(scenario, load_shipped_profile("digits-cnn"), num_envs=1)
     sim.reset([4])
     observed, ended = [], []
     for _ in range(sim.num_requests):

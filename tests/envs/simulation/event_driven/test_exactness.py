@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.model import valid_decisions
+from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.make import resolve
-from drlctl.envs.objective import cost
+from drlctl.envs.objective import compute_cost
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -73,7 +73,7 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
         observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
         assert compiled.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
         np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-4)
-        costs = [cost(scenario.objective, outcome) for outcome in outcomes]
+        costs = [compute_cost(scenario.objective, outcome) for outcome in outcomes]
         np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-3)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
         by_nodes = RawState.from_observations(observations)
@@ -104,14 +104,14 @@ def test_it_is_exact(name: str) -> None:
     profile = make_profile(scenario)
     if not scenario.topology.uplink.emulated:  # `with_free_results` changes emulated links only
         profile = msgspec.structs.replace(profile, result_bytes=0)
-    check(scenario, profile, valid_decisions(profile))
+    check(scenario, profile, list_valid_decisions(profile))
 
 
 def test_it_is_exact_with_codecs_and_early_exits() -> None:
     """Both simulators give the same results with codecs and early exits."""
     scenario = changed(techniques=TECHNIQUES, workload__deadline_s=PATIENT_S)
     profile = make_rich_profile(scenario)
-    check(scenario, profile, valid_decisions(profile, TECHNIQUES), unlike=FUTURE)
+    check(scenario, profile, list_valid_decisions(profile, TECHNIQUES), unlike=FUTURE)
 
 
 def test_it_is_exact_with_picture_files() -> None:
@@ -119,7 +119,7 @@ def test_it_is_exact_with_picture_files() -> None:
     techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
     scenario = changed(techniques=techniques, workload__deadline_s=PATIENT_S)
     profile = with_files(make_rich_profile(scenario))
-    check(scenario, profile, valid_decisions(profile, techniques), unlike=FUTURE)
+    check(scenario, profile, list_valid_decisions(profile, techniques), unlike=FUTURE)
 
 
 def test_it_is_exact_with_a_task() -> None:
@@ -127,7 +127,7 @@ def test_it_is_exact_with_a_task() -> None:
     techniques = Techniques(picture_codecs=("webp30",), early_exit=True)
     patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S, workload__allow_lossy=("webp30",))
     profile = make_task_profile(patient)
-    decisions = valid_decisions(profile, techniques)
+    decisions = list_valid_decisions(profile, techniques)
     check(patient, profile, decisions, unlike=FUTURE)
     cascades = [decision for decision in decisions if decision.label() == "fp32 x<1 d1-e2"]
     hurried = changed(techniques=techniques, workload__deadline_s=0.15, topology__uplink=BREAKING)
@@ -140,7 +140,7 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
     """Both simulators give the same latencies, rounds and losses with a concurrent training job."""
     scenario = make()
     profile = make_profile(scenario)
-    check(*with_job(scenario, profile, job), valid_decisions(profile))
+    check(*with_job(scenario, profile, job), list_valid_decisions(profile))
 
 
 TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
@@ -178,7 +178,7 @@ FLEETS = {
 def test_it_is_exact_with_several_devices(name: str) -> None:
     scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
     profile = without_overheads(make_profile(scenario))
-    decisions = valid_decisions(profile)
+    decisions = list_valid_decisions(profile)
     costs, observed, contention = [], [], {VectorSim: [], EventSim: []}
     time_factors = {VectorSim: [], EventSim: []}
     for simulator in (VectorSim, EventSim):
@@ -208,7 +208,7 @@ def test_overheads_add_up() -> None:
     profile = make_rich_profile(scenario)
     uplink = msgspec.structs.replace(scenario.topology.uplink, rate=ConstantRate(bytes_per_s=1e6))
     scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
-    decisions = valid_decisions(profile, TECHNIQUES)
+    decisions = list_valid_decisions(profile, TECHNIQUES)
     actions = random_actions(len(decisions), NUM_REQUESTS)
     compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
@@ -235,7 +235,7 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
     scenario = unemulated(changed(workload__rate_per_s=30.0))
     profile = with_cores(make_profile(scenario), Cores(3, 1.6))
     patient = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S))
-    check(patient, profile, valid_decisions(profile), unlike=FUTURE)
+    check(patient, profile, list_valid_decisions(profile), unlike=FUTURE)
     compiled, by_nodes = mean_costs(scenario, profile, 16)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
 

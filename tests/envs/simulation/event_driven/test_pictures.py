@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import valid_decisions
+from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.artifacts.examples import MAX_SAMPLE, Examples, save_examples
@@ -57,7 +57,7 @@ def large_splits(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
 )
 def test_a_large_split_uses_the_images_of_live_requests(scenario: Scenario, profile: Profile) -> None:
     """The simulated cache and frame filter compare the same images that live requests send."""
-    edge_only = valid_decisions(profile, NO_TECHNIQUES)[0]
+    edge_only = list_valid_decisions(profile, NO_TECHNIQUES)[0]
     system = EventSystem(scenario, profile, split="test")
     outcomes = system.replay(3, dict.fromkeys(range(40), edge_only))
     assert {outcome.reused for outcome in outcomes} & {"filter-unchanged", "cache-exact", "cache-similar"}

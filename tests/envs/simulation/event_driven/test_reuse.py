@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from drlctl.envs.cost.model import valid_decisions
+from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.artifacts.examples import Examples
@@ -86,7 +86,7 @@ def test_without_a_stream_or_a_threshold_nothing_is_skipped() -> None:
         (CAMERA, FilterConfig(threshold=0.0), THUMBNAIL_S),
     ):
         scenario, profile = reusing(inputs, {"filter": filter_}, {})
-        decision = valid_decisions(profile)[0]
+        decision = list_valid_decisions(profile)[0]
         outcomes = EventSystem(scenario, profile, examples=make_examples()).replay(SEED, dict.fromkeys(range(300), decision))
         assert {outcome.reused for outcome in outcomes} == {"no"}
         assert {round(outcome.breakdown.reuse_s[0], 9) for outcome in outcomes if outcome.status == "ok"} == {look_s}

@@ -11,7 +11,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s
+from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Outcome
 from tests.envs.busy import without_admission
@@ -50,7 +50,7 @@ def test_batches_take_what_the_profile_says() -> None:
     sizes = {outcome.batch[1] for outcome in outcomes}
     assert {1, 2, 3, 4} >= sizes > {1}
     for outcome in outcomes:
-        assert outcome.breakdown.compute_s[1] == pytest.approx(affine_batch_s(alone_s(), FRACTION, outcome.batch[1]))
+        assert outcome.breakdown.compute_s[1] == pytest.approx(estimate_batch_s(alone_s(), FRACTION, outcome.batch[1]))
 
 
 @pytest.mark.slow

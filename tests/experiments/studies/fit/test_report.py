@@ -9,7 +9,7 @@ import pytest
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.page import write_page
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.studies.fit.report import fit_report
+from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import FitLedger, read_fit_run
 from drlctl.runtime.messages import AirCost, AirSpec, FitJob, RoundRecord, StragglerSpec
 
@@ -32,7 +32,7 @@ def records(job: FitJob) -> list[RoundRecord]:
 
 
 def page_of(folder: RunFolder) -> str:
-    write_page(fit_report(*read_fit_run(folder)), folder.report, folder.plots)
+    write_page(make_fit_report(*read_fit_run(folder)), folder.report, folder.plots)
     return folder.report.read_text(encoding="utf-8")
 
 

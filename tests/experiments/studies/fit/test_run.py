@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.report import fit_report, missing_jobs
+from drlctl.experiments.studies.fit.report import describe_missing_jobs, make_fit_report
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun, LeftOut
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
@@ -90,12 +90,12 @@ def test_a_corrupt_file_is_named(tmp_path: Path, name: str, text: bytes) -> None
 def test_jobs_that_are_missing_in_the_table_are_named_below_it() -> None:
     """Each job that was left out with its reason, and those that did not finish; a whole run has no such lines."""
     run = FitRun(folder="", emulated=("a link",), jobs=(make_summary(name="first"),))
-    assert missing_jobs(run) == []
+    assert describe_missing_jobs(run) == []
     partial = msgspec.structs.replace(run, left_out=(LeftOut(name="second", reason="no such cut"),), unplayed=("third", "fourth"))
-    assert missing_jobs(partial) == ["left out: second: no such cut", "not finished: third, fourth"]
+    assert describe_missing_jobs(partial) == ["left out: second: no such cut", "not finished: third, fourth"]
     stream = io.StringIO()
-    print_report(fit_report(partial, {}), stream)
+    print_report(make_fit_report(partial, {}), stream)
     lines = stream.getvalue().splitlines()
     assert lines[0] == "a link"
     assert any(line.startswith("first") for line in lines)
-    assert set(missing_jobs(partial)) < set(lines)
+    assert set(describe_missing_jobs(partial)) < set(lines)

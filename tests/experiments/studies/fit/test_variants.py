@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.experiments.studies.fit.report import COLUMNS, LEGEND, fit_grid
+from drlctl.experiments.studies.fit.report import COLUMNS, LEGEND, make_fit_grid
 from drlctl.experiments.studies.fit.summary import summarise_fit
-from drlctl.experiments.studies.fit.variants import every_variant
+from drlctl.experiments.studies.fit.variants import make_all_variants
 from drlctl.runtime.messages import (
     AirSpec,
     DataSpec,
@@ -38,7 +38,7 @@ BASE_JOBS = [
 @pytest.mark.parametrize("base", BASE_JOBS)
 def test_every_variant_is_a_job_of_its_own(base: FitJob) -> None:
     """All variants are valid jobs with different names and the same data."""
-    jobs = every_variant(base)
+    jobs = make_all_variants(base)
     assert len({job.name for job in jobs}) == len(jobs)
     assert {job.data.num_clients for job in jobs} == {base.data.num_clients}
     found = {job.name: job.architecture for job in jobs}
@@ -51,7 +51,7 @@ def test_every_variant_is_a_job_of_its_own(base: FitJob) -> None:
 
 def test_private_data_are_compared_without_copies() -> None:
     """No variant hands examples to other clients."""
-    jobs = every_variant(FitJob(data=DataSpec(private=True)))
+    jobs = make_all_variants(FitJob(data=DataSpec(private=True)))
     assert {job.stragglers.rule for job in jobs if job.stragglers is not None} == {"leave_out"}
     assert all(job.architecture != "centralised" for job in jobs)
 
@@ -76,7 +76,7 @@ def test_a_summary_says_that_secure_aggregation_was_on_and_what_it_cost() -> Non
     record = RoundRecord(round=1, tau=1, at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0, masking=cost)
     summary = summarise_fit(FitJob(secure_aggregation=True), [record, record])
     assert (summary.secure_aggregation, summary.masking_bytes, summary.masking_s) == (True, 60, 1.5)
-    assert fit_grid([summary]).rows[0][0] == "fit (secure)"
+    assert make_fit_grid([summary]).rows[0][0] == "fit (secure)"
 
 
 def test_the_legend_explains_all_columns() -> None:

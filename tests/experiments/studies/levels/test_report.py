@@ -9,8 +9,8 @@ import pytest
 from drlctl.experiments.output.page import write_page
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.levels.measures import LevelSummary, Measures, inference_measures, training_measures
-from drlctl.experiments.studies.levels.report import LevelsRun, format_measure, level_grid, level_report
+from drlctl.experiments.studies.levels.measures import LevelSummary, Measures, measure_inference, measure_training
+from drlctl.experiments.studies.levels.report import LevelsRun, format_measure, make_level_grid, make_level_report
 from drlctl.experiments.studies.levels.scale import LEVELS
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
@@ -40,7 +40,7 @@ def make_run() -> LevelsRun:
 
 def test_the_table_has_two_rows_a_level() -> None:
     """The table has a row for training and one for inference at each level."""
-    grid = level_grid([make_level(0), make_level(6)])
+    grid = make_level_grid([make_level(0), make_level(6)])
     assert all(len(row) == len(grid.header) for row in grid.rows)
     assert [row[-1] for row in grid.rows] == ["somehow", "somewhere"] * 2
     assert grid.rows[0][1:-1] == ("90.0%", "6 B", "2 links", "6.0 s", "1.0 s", "1.0 J", "6 B", "6 B")
@@ -57,20 +57,20 @@ def test_requests_are_summed_up_by_hand() -> None:
             down_bytes=(5, 5), correct=correct, leakage=0.5,
         )  # fmt: skip
 
-    measures = inference_measures([served(0, "ok", 1.0, True), served(1, "ok", 3.0, True), served(2, "deadline", 8.0, False)])
+    measures = measure_inference([served(0, "ok", 1.0, True), served(1, "ok", 3.0, True), served(2, "deadline", 8.0, False)])
     assert measures == Measures(
         offloaded_bytes=100.0, num_links=2, transfer_s=4.0, compute_s=4.0, device_joules=4.0, exposed=0.5, wan_bytes=15.0, accuracy=2 / 3
     )
     with pytest.raises(InvalidInput, match="no request was answered: deadline"):
-        inference_measures([served(0, "deadline", 1.0, False)])
+        measure_inference([served(0, "deadline", 1.0, False)])
 
 
 def test_a_training_job_is_summed_up_by_its_kpis() -> None:
     """Figures of training come from the job's summary, and links count if bytes crossed them."""
-    both = training_measures(make_summary(uplink_up_bytes=10, wan_up_bytes=7, wan_down_bytes=2, raw_bytes=8, accuracy=0.5))
+    both = measure_training(make_summary(uplink_up_bytes=10, wan_up_bytes=7, wan_down_bytes=2, raw_bytes=8, accuracy=0.5))
     assert (both.num_links, both.offloaded_bytes, both.wan_bytes, both.exposed, both.accuracy) == (2, 10.0, 9.0, 8.0, 0.5)
-    assert training_measures(make_summary(uplink_up_bytes=10, wan_up_bytes=0, wan_down_bytes=0)).num_links == 1
-    assert training_measures(make_summary(uplink_up_bytes=0, wan_up_bytes=0, wan_down_bytes=0)).num_links == 0
+    assert measure_training(make_summary(uplink_up_bytes=10, wan_up_bytes=0, wan_down_bytes=0)).num_links == 1
+    assert measure_training(make_summary(uplink_up_bytes=0, wan_up_bytes=0, wan_down_bytes=0)).num_links == 0
 
 
 def test_figures_are_written_with_units_that_fit() -> None:
@@ -83,7 +83,7 @@ def test_figures_are_written_with_units_that_fit() -> None:
 def test_the_page_is_whole(tmp_path: Path) -> None:
     """The page has all levels, and loads nothing from elsewhere."""
     folder = RunFolder(tmp_path)
-    write_page(level_report(make_run()), folder.report, folder.plots)
+    write_page(make_level_report(make_run()), folder.report, folder.plots)
     text = folder.report.read_text(encoding="utf-8")
     for level in LEVELS:
         assert level.name in text

@@ -12,22 +12,22 @@ from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.job_config import adaptive_tau, decided_tau, fixed_tau
+from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.output.terminal import print_report
-from drlctl.experiments.results.columns import term_column
+from drlctl.experiments.results.columns import name_term_column
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.running.evaluate import for_evaluation
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, run_episode
 from drlctl.experiments.studies.policies.comparison import Matchup, compare
-from drlctl.experiments.studies.policies.report import policies_report
+from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.simulated import simulate
 from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.experiments.studies.policies.tables import job_grid
+from drlctl.experiments.studies.policies.tables import make_job_grid
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile
 from tests.agents.bundles import make_bundle
@@ -44,7 +44,7 @@ def problem() -> tuple[Scenario, Profile]:
     """The congested scenario with a training job."""
     evaluation = EvaluationConfig(seeds=SEEDS, num_requests=NUM_REQUESTS, max_repeats=0, keep_awake=False)
     shipped = msgspec.structs.replace(make_scenario(), evaluation=evaluation, objective=Objective(loss_drop=WORTH))
-    return with_job(for_evaluation(shipped), make_profile(shipped), BESIDE)
+    return with_job(adapt_for_evaluation(shipped), make_profile(shipped), BESIDE)
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     scenario, profile = problem()
     every = build_cost_model(profile, scenario)
     greedy = Greedy(every.restrict(build_catalogue(every, samples=500).decisions))
-    rules = {FAST: fixed_tau(scenario.fit, 1), ADAPTIVE: msgspec.structs.replace(adaptive_tau(scenario.fit), phi=5e-5)}
+    rules = {FAST: make_fixed_tau(scenario.fit, 1), ADAPTIVE: msgspec.structs.replace(make_adaptive_tau(scenario.fit), phi=5e-5)}
     policies: dict[str, EvaluatedPolicy] = {OWN: greedy} | {
         name: WithTau(name=name, policy=greedy, tau=rule) for name, rule in rules.items()
     }
@@ -99,14 +99,14 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
 def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
     """The best objective is first.  It is minus the mean cost of an episode."""
     summary, records = results
-    grid = job_grid(summary)
+    grid = make_job_grid(summary)
     assert grid is not None
-    assert set(grid.column(0)) == {OWN, FAST, ADAPTIVE}
-    assert grid.column(1) == sorted(grid.column(1), key=float, reverse=True)
+    assert set(grid.get_column(0)) == {OWN, FAST, ADAPTIVE}
+    assert grid.get_column(1) == sorted(grid.get_column(1), key=float, reverse=True)
     objective = -sum(record.cost for record in records if record.policy == FAST) / len(SEEDS)
-    assert grid.column(1)[grid.column(0).index(FAST)] == f"{objective:.2f}"
+    assert grid.get_column(1)[grid.get_column(0).index(FAST)] == f"{objective:.2f}"
     text = io.StringIO()
-    print_report(policies_report(summary, load_scenario("calm")), text, wide=True)
+    print_report(make_policies_report(summary, load_scenario("calm")), text, wide=True)
     assert "local steps per round" in text.getvalue()
 
 
@@ -124,10 +124,12 @@ def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
     scenario, profile = problem()
     greedy = Greedy(build_catalogue(build_cost_model(profile, scenario), samples=500))
     rules = {"fixed": None, "decreasing": DecreasingTau(BESIDE.taus, 5, 2.1, 0.2), "threshold": ThresholdTau((1, 1, 5, 5), 1e5, 40.0)}
-    policies = {name: [WithTau(name=name, policy=greedy, tau=decided_tau(scenario.fit, 20), rule=rule)] for name, rule in rules.items()}
+    policies = {
+        name: [WithTau(name=name, policy=greedy, tau=make_decided_tau(scenario.fit, 20), rule=rule)] for name, rule in rules.items()
+    }
     compiled, events = (simulate(scenario, profile, policies, SEEDS, greedy, event_driven=slow) for slow in (False, True))
     assert (compiled.simulator, events.simulator) == ("compiled", "event-driven")
-    of_job = [{name: one.mean(term_column(TRAINING_TERM)) for name, one in each.results.items()} for each in (compiled, events)]
+    of_job = [{name: one.mean(name_term_column(TRAINING_TERM)) for name, one in each.results.items()} for each in (compiled, events)]
     assert of_job[0] == pytest.approx(of_job[1], rel=0.02)
     assert all(each["fixed"] not in (each["decreasing"], each["threshold"]) for each in of_job)
 
@@ -139,12 +141,12 @@ def test_a_bundle_that_decides_no_tau_runs_beside_a_job() -> None:
     learned = BundlePolicy(make_bundle())
     simulated = simulate(scenario, profile, {"learned": [learned]}, SEEDS, learned)
     assert simulated.simulator == "compiled"
-    assert simulated.results["learned"].mean(term_column(TRAINING_TERM)) < 0
+    assert simulated.results["learned"].mean(name_term_column(TRAINING_TERM)) < 0
 
 
 def test_a_system_without_a_job_has_no_rule_to_follow() -> None:
     """A rule for tau is refused if the system trains no job."""
     scenario, _ = problem()
-    policy = WithTau(name="edge-only, tau 1", policy=Fixed("edge-only", EDGE), tau=fixed_tau(scenario.fit, 1))
+    policy = WithTau(name="edge-only, tau 1", policy=Fixed("edge-only", EDGE), tau=make_fixed_tau(scenario.fit, 1))
     with pytest.raises(InvalidInput, match="has no training job"):
         run_episode(QueueSystem(toy_scenario()), policy, seed=1)

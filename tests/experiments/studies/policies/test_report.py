@@ -20,12 +20,12 @@ from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, wr
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import compare
-from drlctl.experiments.studies.policies.cost_terms import cost_definition
-from drlctl.experiments.studies.policies.figures import live_plots, summary_plots
-from drlctl.experiments.studies.policies.figures.cost import cost_by_policy
-from drlctl.experiments.studies.policies.figures.data import PlotData, colour, dash
-from drlctl.experiments.studies.policies.figures.decisions import cuts
-from drlctl.experiments.studies.policies.report import policies_report
+from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
+from drlctl.experiments.studies.policies.figures import make_live_plots, make_summary_plots
+from drlctl.experiments.studies.policies.figures.cost import draw_cost_by_policy
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
+from drlctl.experiments.studies.policies.figures.decisions import draw_cuts
+from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.errors import InvalidInput
@@ -59,7 +59,7 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
 
 def all_plots(data: PlotData) -> list[Plot]:
     """The figures of a live run."""
-    return [*summary_plots(data), *live_plots(data)]
+    return [*make_summary_plots(data), *make_live_plots(data)]
 
 
 class Page(HTMLParser):
@@ -116,7 +116,7 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
 
 @pytest.mark.slow
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
-    """The verdict and its chart come first, and then the definition of the cost; what is emulated and modelled, the command and the files are named."""
+    """The verdict and its chart come before the definition of the cost. The page names what is emulated, the command and the files."""
     text = reported.report.read_text()
     definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing answer + 0.2 per joule"
     assert text.index('class="headline"') < text.index("<figure") < text.index(definition) < text.index("All policies")
@@ -126,10 +126,10 @@ def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
 
 def test_the_cost_is_defined_by_the_scenario() -> None:
     """Terms without a weight are left out; bytes are priced by the MB; every term has words."""
-    assert cost_definition(Objective(latency_per_s=0, miss=1.5, error=0, energy_per_joule=0, uplink_per_byte=2e-6, loss_drop=3)) == (
+    assert format_cost_definition(Objective(latency_per_s=0, miss=1.5, error=0, energy_per_joule=0, uplink_per_byte=2e-6, loss_drop=3)) == (
         "1.5 for a missed deadline + 2 per MB sent by the device - 3 per unit by which the training loss falls"
     )
-    every = cost_definition(Objective(**dict.fromkeys(Objective.__struct_fields__, 1.0)))
+    every = format_cost_definition(Objective(**dict.fromkeys(Objective.__struct_fields__, 1.0)))
     assert "per unit of" not in every
     assert len(every.split(" + ")) == len(TERMS)
 
@@ -149,7 +149,7 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
     data = PlotData(summary=load_summary(reported.summary), records=read_records(reported.records))
-    write_figure(tmp_path / "cost", lambda: cost_by_policy(data))
+    write_figure(tmp_path / "cost", lambda: draw_cost_by_policy(data))
     for kind in ("png", "pdf", "svg"):
         assert (tmp_path / f"cost.{kind}").read_bytes() == (reported.plots / f"cost.{kind}").read_bytes()
 
@@ -167,7 +167,7 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
     data = PlotData(summary=summary, records=records)
-    text = as_html(policies_report(summary, load_scenario("calm"), records), {})
+    text = as_html(make_policies_report(summary, load_scenario("calm"), records), {})
     page = Page(text)
     assert "script" not in page.tags
     assert "i" not in page.tags
@@ -189,7 +189,7 @@ def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
 def test_the_labels_of_the_cuts_fit_beside_one_row_of_panels() -> None:
     """The demo's live check has only three policies."""
     records = three_seeds("learned", NOISE)
-    figure = cuts(PlotData(summary=summary_of(records), records=records))
+    figure = draw_cuts(PlotData(summary=summary_of(records), records=records))
     assert figure is not None
     figure.draw_without_rendering()
     assert all(text.get_window_extent().height < figure.bbox.height for text in figure.texts)
@@ -200,10 +200,10 @@ def test_policies_look_different_and_always_the_same() -> None:
     names = ["device-only", "edge-only", "cloud-only", "random", "neurosurgeon", "edgent", "greedy", "mine", "yours", "theirs"]
     groups = [three_seeds(name, NOISE[:4]) for name in ["learned", *names]]
     data = PlotData(summary=summary_of(*groups), records=())
-    looks = {name: (colour(data, name), dash(data, name)) for name in ["learned", *names]}
+    looks = {name: (choose_colour(data, name), choose_dash(data, name)) for name in ["learned", *names]}
     assert len({shade for shade, _ in looks.values()}) == 11
     fewer = PlotData(summary=summary_of(groups[0], groups[7]), records=())
-    assert (colour(fewer, "greedy"), dash(fewer, "greedy")) == looks["greedy"]
+    assert (choose_colour(fewer, "greedy"), choose_dash(fewer, "greedy")) == looks["greedy"]
 
 
 @pytest.mark.slow

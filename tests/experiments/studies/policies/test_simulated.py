@@ -19,10 +19,10 @@ from drlctl.envs.pairing import Pair
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import Results, join_trainings
 from drlctl.experiments.studies.policies.conclusions import conclude
-from drlctl.experiments.studies.policies.report import policies_report
+from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.experiments.studies.policies.tables import scenarios_grid
+from drlctl.experiments.studies.policies.tables import make_scenarios_grid
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Overheads
 from tests.experiments.studies.policies.test_summarise import INFO
@@ -135,6 +135,6 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     assert summary.policies["lucky"].trainings == 3
     assert conclude(summary).caveats[0].startswith("SIMULATED")
     stream = io.StringIO()
-    print_report(policies_report(summary, short.scenario), stream, wide=True)
+    print_report(make_policies_report(summary, short.scenario), stream, wide=True)
     assert "100 episodes of 60 requests, SIMULATED, all policies in the compiled simulator" in stream.getvalue()
-    assert "-20.0% (-20.0% to -20.0%)" in scenarios_grid([summary, summary]).column(2)
+    assert "-20.0% (-20.0% to -20.0%)" in make_scenarios_grid([summary, summary]).get_column(2)

@@ -12,8 +12,8 @@ from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.running.evaluate import for_evaluation
-from drlctl.experiments.running.make_records import RecordSources, latency_forecast
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
+from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.studies.policies.comparison import Matchup, compare
 from drlctl.experiments.studies.policies.summary import Summary
 from tests.envs.profiles import EXIT_ENDS, NUM_EXAMPLES, make_profile, make_scenario
@@ -25,7 +25,7 @@ SEEDS = (1001, 1002)
 def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Record]]:
     """A run of all heuristics on the congested scenario, with the simulator in place of live nodes."""
     shipped = make_scenario()
-    scenario = for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=60)))
+    scenario = adapt_for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=60)))
     profile = make_profile(scenario)
     every = build_cost_model(profile, scenario)
     catalogue = every.restrict(build_catalogue(every, samples=500).decisions)
@@ -39,7 +39,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
         sources=RecordSources(
             exit_ends=EXIT_ENDS,
             num_examples=NUM_EXAMPLES,
-            forecast=latency_forecast(every),
+            forecast=make_latency_forecast(every),
             replayer=EventSystem(scenario, profile, split="test"),
         ),
     )

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from drlctl.envs.system import JobReport
-from drlctl.experiments.results.columns import by_arm
+from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.policies.conclusions import conclude
-from drlctl.experiments.studies.policies.summarise import latency_parts, summarise
+from drlctl.experiments.studies.policies.summarise import split_latency, summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import encode_json, write_json
@@ -44,7 +44,7 @@ def summary_of(
     """The summary of these records."""
     records = [record for group in groups for record in group]
     info = msgspec.structs.replace(INFO, learned=learned, reference=reference)
-    return summarise(info, toy_scenario(), by_arm(records), records=records, failures=failures)
+    return summarise(info, toy_scenario(), tabulate_arms(records), records=records, failures=failures)
 
 
 NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
@@ -101,8 +101,8 @@ def test_the_breakdown_is_complete() -> None:
         client_s=1, preprocess_s=2, decision_s=4, queue_s=(8, 16, 32), compute_s=(64, 128, 256), serialise_s=(512, 1024, 2048),
         transfer_s=(4096, 8192), postprocess_s=16384,
     )  # fmt: skip
-    assert latency_parts(breakdown)["queue edge"] == 16
-    assert sum(latency_parts(breakdown).values()) == breakdown.total_s() == 2**15 - 1
+    assert split_latency(breakdown)["queue edge"] == 16
+    assert sum(split_latency(breakdown).values()) == breakdown.total_s() == 2**15 - 1
 
 
 def test_a_win_is_paired_and_signed() -> None:
@@ -229,7 +229,7 @@ def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     scenario, records = toy_scenario(), three_seeds("learned", NOISE)
     lossy = msgspec.structs.replace(scenario, techniques=msgspec.structs.replace(scenario.techniques, codecs=("identity", "int8")))
     for used, left_out in ((scenario, 0), (lossy, 1)):
-        summary = summarise(INFO, used, by_arm(records))
+        summary = summarise(INFO, used, tabulate_arms(records))
         assert len(summary.not_modelled) == left_out
         assert sum("not modelled by the simulator: techniques.codecs" in line for line in conclude(summary).caveats) == left_out
 

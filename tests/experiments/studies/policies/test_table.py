@@ -9,9 +9,9 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.studies.policies.conclusions import conclude
-from drlctl.experiments.studies.policies.report import MAX_LOSSES, policies_report
+from drlctl.experiments.studies.policies.report import MAX_LOSSES, make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.experiments.studies.policies.tables import policies_grid
+from drlctl.experiments.studies.policies.tables import make_policies_grid
 from tests.experiments.studies.policies.test_summarise import DEARER, NOISE, summary_of, three_seeds
 
 SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
@@ -20,7 +20,7 @@ SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER
 def printed(summary: Summary) -> str:
     """What the terminal shows."""
     stream = io.StringIO()
-    print_report(policies_report(summary, load_scenario("calm")), stream)
+    print_report(make_policies_report(summary, load_scenario("calm")), stream)
     return stream.getvalue()
 
 
@@ -43,8 +43,8 @@ def test_the_table_fits_and_begins_with_the_cost(columns: int, monkeypatch: pyte
 
 def test_unknown_figures_are_not_shown_as_0() -> None:
     """Their cells are empty, and a column of such cells is left out."""
-    grid = policies_grid(summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", DEARER)))
-    assert grid.column(grid.header.index("accuracy")) == ["", "100.0%"]
+    grid = make_policies_grid(summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", DEARER)))
+    assert grid.get_column(grid.header.index("accuracy")) == ["", "100.0%"]
     assert {"decide us", "difference"}.isdisjoint(grid.header)
     assert grid.emphasised is None
 
@@ -63,6 +63,6 @@ def test_few_points_against_the_learned_policy_are_printed() -> None:
 def test_the_difference_to_a_reference_is_explained() -> None:
     """Each row has its cost minus the reference's, whose own cell is empty."""
     summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), reference="greedy")
-    grid = policies_grid(summary)
-    assert grid.column(grid.header.index("difference")) == ["", "+19.0%"]
+    grid = make_policies_grid(summary)
+    assert grid.get_column(grid.header.index("difference")) == ["", "+19.0%"]
     assert "difference: cost of the policy in the row compared with that of greedy" in printed(summary)

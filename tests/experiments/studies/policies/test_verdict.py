@@ -9,10 +9,10 @@ import pytest
 
 from drlctl.experiments.output.report import Report, Section
 from drlctl.experiments.output.terminal import print_report
-from drlctl.experiments.results.columns import by_arm
+from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.running.sim_to_live import sim_to_live
-from drlctl.experiments.studies.policies.verdict import RIVALS, verdict_blocks
+from drlctl.experiments.running.sim_to_live import compare_sim_to_live
+from drlctl.experiments.studies.policies.verdict import RIVALS, make_verdict_blocks
 from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
 
 
@@ -21,10 +21,10 @@ def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = ()) -> lis
     learned = three_seeds("learned", NOISE, simulated_latency_s=0.12, simulated_status="ok")
     rule = three_seeds("queue-price-tuned", [rule_factor * cost for cost in NOISE])
     others = [three_seeds(name, [4 * cost for cost in NOISE]) for name in (*RIVALS, "neurosurgeon-extended", "random")]
-    gap = sim_to_live([*learned, *rule], by_arm(three_seeds("learned", [0.9 * cost for cost in NOISE]) + rule))
+    gap = compare_sim_to_live([*learned, *rule], tabulate_arms(three_seeds("learned", [0.9 * cost for cost in NOISE]) + rule))
     summary = msgspec.structs.replace(summary_of(learned, rule, *others), sim_to_live=gap)
     stream = io.StringIO()
-    print_report(Report("", [Section("", verdict_blocks(summary, summary_of(learned, rule, failures=failures), 0.99))]), stream)
+    print_report(Report("", [Section("", make_verdict_blocks(summary, summary_of(learned, rule, failures=failures), 0.99))]), stream)
     return stream.getvalue().splitlines()
 
 

@@ -8,13 +8,19 @@ import msgspec
 import pytest
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.simulation.supported import event_driven_features
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.output.terminal import print_report
-from drlctl.experiments.results.columns import results_of
+from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.studies.techniques.effects import change_of, effects, setting_of
-from drlctl.experiments.studies.techniques.report import effect_grid, lost_notice, technique_report
-from drlctl.experiments.studies.techniques.trials import Technique, all_techniques, decision_techniques, node_techniques, sharing_techniques
+from drlctl.experiments.studies.techniques.effects import compute_change, compute_effects, measure_setting
+from drlctl.experiments.studies.techniques.report import describe_failures, make_effect_grid, make_technique_report
+from drlctl.experiments.studies.techniques.trials import (
+    Technique,
+    make_all_techniques,
+    make_decision_techniques,
+    make_node_techniques,
+    make_sharing_techniques,
+)
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
 from tests.envs.profiles import TECHNIQUES, make_fixed_scenario, make_profile, make_rich_profile
@@ -29,7 +35,7 @@ def cost_model() -> CostModel:
 
 def test_each_technique_differs_by_itself_alone(cost_model: CostModel) -> None:
     """The decisions for off and on differ only in the technique's field."""
-    shown = {technique.name: technique for technique in decision_techniques(make_fixed_scenario(), cost_model)}
+    shown = {technique.name: technique for technique in make_decision_techniques(make_fixed_scenario(), cost_model)}
     assert set(shown) == {"partition", "early exit", "confidence exits", "variant int8", "codec int8+zstd", "codec identity+lz4"}
     for technique in shown.values():
         assert {technique.off.decision, technique.on.decision} <= set(cost_model.decisions)
@@ -41,20 +47,21 @@ def test_each_technique_differs_by_itself_alone(cost_model: CostModel) -> None:
 
 def test_a_node_s_technique_changes_one_tier_alone(cost_model: CostModel) -> None:
     """For a technique of a node, off and on differ only in that tier's configuration."""
-    for technique in node_techniques(make_fixed_scenario(), cost_model):
+    for technique in make_node_techniques(make_fixed_scenario(), cost_model):
         off, on = technique.off.scenario, technique.on.scenario
         assert technique.off.decision == technique.on.decision
         assert off.workload == on.workload != make_fixed_scenario().workload
         changed = [tier for tier in TIERS if off.topology.tier(tier) != on.topology.tier(tier)]
         assert len(changed) == 1
-        assert off.topology.without_reuse() == on.topology.without_reuse() == off.topology
-    assert len({technique.name for technique in all_techniques(make_fixed_scenario(), cost_model)}) == 13
+        assert off.topology.strip_reuse() == on.topology.strip_reuse() == off.topology
+    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model)}) == 13
 
 
 def test_what_a_model_cannot_do_is_not_shown() -> None:
     """Techniques that the model lacks are left out."""
     names = {
-        technique.name for technique in decision_techniques(make_fixed_scenario(), build_cost_model(make_profile(), make_fixed_scenario()))
+        technique.name
+        for technique in make_decision_techniques(make_fixed_scenario(), build_cost_model(make_profile(), make_fixed_scenario()))
     }
     assert names == {"partition", "early exit", "variant int8"}
 
@@ -76,7 +83,7 @@ def test_figures_by_hand() -> None:
             breakdown=Breakdown(), memory_bytes=(5, 7, 100),
         ),
     ]  # fmt: skip
-    setting = setting_of("x", results_of(records))
+    setting = measure_setting("x", tabulate_records(records))
     assert (setting.requests, setting.failed) == (3, 1)
     assert setting.latency_p50_s == 0.2
     assert setting.accuracy == pytest.approx(1 / 3)
@@ -89,11 +96,11 @@ def test_figures_by_hand() -> None:
 
 def test_the_table_has_two_rows_for_each(cost_model: CostModel) -> None:
     """The table has a row for off and one for on, with their decisions."""
-    technique = decision_techniques(make_fixed_scenario(), cost_model)[0]
+    technique = make_decision_techniques(make_fixed_scenario(), cost_model)[0]
     records = [
         make_record(policy=name, breakdown=Breakdown(compute_s=(0.1, 0, 0)), memory_bytes=(1, 0, 0)) for name in technique.policy_names
     ]
-    grid = effect_grid(effects([technique], records))
+    grid = make_effect_grid(compute_effects([technique], records))
     assert {len(row) for row in grid.rows} == {len(grid.header)}
     assert [row[0].split()[1] for row in grid.rows] == ["off", "on"]
     assert grid.rows[1][-1] == technique.on.decision.label()
@@ -101,17 +108,17 @@ def test_the_table_has_two_rows_for_each(cost_model: CostModel) -> None:
 
 def test_a_technique_that_was_not_played_is_an_error(cost_model: CostModel) -> None:
     """A technique without a complete block raises an error with the reason."""
-    technique: Technique = decision_techniques(make_fixed_scenario(), cost_model)[0]
+    technique: Technique = make_decision_techniques(make_fixed_scenario(), cost_model)[0]
     lost = EpisodeFailure(policy="partition: on", seed=1, error="PeerLost: edge")
     off = make_record(policy="partition: off", seed=1)
     for records in ([off], [off, make_record(policy="partition: on", seed=2)]):
         with pytest.raises(InvalidInput, match=r"partition has no block .* PeerLost: edge"):
-            effects([technique], records, [lost])
+            compute_effects([technique], records, [lost])
 
 
 def test_a_lost_episode_takes_its_block_from_both_settings(cost_model: CostModel) -> None:
     """A failed episode removes its block from both settings, and is named."""
-    technique: Technique = decision_techniques(make_fixed_scenario(), cost_model)[0]
+    technique: Technique = make_decision_techniques(make_fixed_scenario(), cost_model)[0]
     off, on = technique.policy_names
     records = [
         make_record(policy=policy, seed=seed, request_id=index, latency_s=latency_s)
@@ -120,26 +127,26 @@ def test_a_lost_episode_takes_its_block_from_both_settings(cost_model: CostModel
     ]
     lost = EpisodeFailure(policy=on, seed=2, error="PeerLost: edge")
     other = EpisodeFailure(policy="another: on", seed=2, error="")
-    (effect,) = effects([technique], records, [lost, other])
+    (effect,) = compute_effects([technique], records, [lost, other])
     assert (effect.off.requests, effect.on.requests) == (8, 8)
     assert effect.off.latency_p95_s == effect.on.latency_p95_s == pytest.approx(0.05)
     assert effect.lost == (lost,)
-    assert lost_notice([effect])[0] == "failed: partition: on, seed 2: PeerLost: edge"
-    assert lost_notice(effects([technique], records)) == []
+    assert describe_failures([effect])[0] == "failed: partition: on, seed 2: PeerLost: edge"
+    assert describe_failures(compute_effects([technique], records)) == []
 
 
 def test_shared_edges_have_background_load(cost_model: CostModel) -> None:
     """Techniques for shared edges run with the same background load, off and on."""
-    shown = {technique.name: technique for technique in sharing_techniques(make_fixed_scenario(), cost_model)}
+    shown = {technique.name: technique for technique in make_sharing_techniques(make_fixed_scenario(), cost_model)}
     assert set(shown) == {"dynamic batching", "multi-tenancy", "routes"}
     for technique in shown.values():
         off, on = technique.off.scenario, technique.on.scenario
         assert (off.background, off.workload, technique.off.decision) == (on.background, on.workload, technique.on.decision)
-        assert not event_driven_features(off)
+        assert not list_event_driven_features(off)
         assert on.topology != off.topology
         assert msgspec.structs.replace(on.topology, edge=off.topology.edge, routing=off.topology.routing) == off.topology
     routes = shown["routes"]
-    assert [trial.scenario.topology.servers_of("device", 0) for trial in (routes.off, routes.on)] == [("edge",), ("edge", "edge-1")]
+    assert [trial.scenario.topology.list_servers("device", 0) for trial in (routes.off, routes.on)] == [("edge",), ("edge", "edge-1")]
     flood = shown["multi-tenancy"].on.scenario
     assert flood.background.tenant in {tenant.name for tenant in flood.topology.edge.tenancy.tenants}
     job_s = cost_model.mean("edge_s")[cost_model.find(shown["multi-tenancy"].on.decision)]
@@ -156,7 +163,7 @@ def test_changes_by_hand() -> None:
         make_record(request_id=index, latency_s=0.05 if index < 4 else 0.2, correct=index != 0, energy_joules=0.1, link_bytes=(25, 0))
         for index in range(8)
     ]  # fmt: skip
-    change = change_of(results_of(off), results_of(on))
+    change = compute_change(tabulate_records(off), tabulate_records(on))
     assert change.latency.mean == pytest.approx(0.0)
     assert change.latency.low < 0 < change.latency.high
     assert change.accuracy is not None
@@ -170,16 +177,18 @@ def test_changes_by_hand() -> None:
 def test_a_technique_that_slows_every_request_has_an_interval() -> None:
     off = [make_record(request_id=index, latency_s=0.1) for index in range(2)]
     on = [make_record(request_id=index, latency_s=latency_s) for index, latency_s in enumerate((0.11, 0.2))]
-    change = change_of(results_of(off), results_of(on)).latency
+    change = compute_change(tabulate_records(off), tabulate_records(on)).latency
     assert change.low < 0 < change.mean < change.high
 
 
 def test_the_legend_says_what_each_is(cost_model: CostModel) -> None:
     """The legend has a line for every technique."""
-    techniques = decision_techniques(make_fixed_scenario(), cost_model)
+    techniques = make_decision_techniques(make_fixed_scenario(), cost_model)
     policies = [name for technique in techniques for name in technique.policy_names]
     stream = io.StringIO()
-    print_report(technique_report(effects(techniques, [make_record(policy=name) for name in policies]), make_fixed_scenario()), stream)
+    print_report(
+        make_technique_report(compute_effects(techniques, [make_record(policy=name) for name in policies]), make_fixed_scenario()), stream
+    )
     lines = stream.getvalue().splitlines()
     for technique in techniques:
         assert any(line.startswith(technique.name) and technique.what in line for line in lines)

@@ -19,7 +19,7 @@ from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
 from drlctl.experiments.studies.video.strategies import Analysis, CameraSetting, CameraTuner, FrameCost
 from drlctl.runtime.errors import InvalidDataset, InvalidInput
-from drlctl.runtime.progress import silent
+from drlctl.runtime.progress import ignore_progress
 from tests.experiments.studies.video.camera import draw_frames
 
 PLAIN = Scenario(name="plain")
@@ -74,7 +74,7 @@ def test_a_recording_without_objects_proves_nothing(tmp_path: Path) -> None:
 
 def test_a_classifier_is_refused(digits_model: Path) -> None:
     with pytest.raises(InvalidInput, match="expected a detector"):
-        analyse_frames({}, [digits_model], PLAIN, "edge", silent)
+        analyse_frames({}, [digits_model], PLAIN, "edge", ignore_progress)
 
 
 def test_a_run_of_an_earlier_drlctl_is_shown(tmp_path: Path) -> None:

@@ -17,9 +17,9 @@ def test_nearest_by_hand() -> None:
     index.add("three", bytes([0b111, 0, 0, 0, 0, 0, 0, 0]))
     index.add("one", bytes([0, 0, 0, 0, 0, 0, 0, 0b1000]))
     index.add("all", b"\xff" * 8)
-    assert index.nearest(bytes(8), 64) == ("one", 1)
-    assert index.nearest(bytes(8), 1) == ("one", 1)
-    assert index.nearest(bytes(8), 0) is None
+    assert index.find_nearest(bytes(8), 64) == ("one", 1)
+    assert index.find_nearest(bytes(8), 1) == ("one", 1)
+    assert index.find_nearest(bytes(8), 0) is None
 
 
 OPERATIONS = st.lists(
@@ -42,7 +42,7 @@ def test_it_finds_what_a_scan_finds(operations: list[tuple[str, int, bytes]], bo
         else:
             distances = {k: _distance(s, sketch) for k, s in model.items()}
             least = min(distances.values(), default=999)
-            found = index.nearest(sketch, bound)
+            found = index.find_nearest(sketch, bound)
             assert (found is None) == (least > bound)
             assert found is None or (found[1] == least == distances[found[0]])
         assert len(index) == len(model)
@@ -58,7 +58,7 @@ def test_room_shrinks_with_its_entries() -> None:
         index.remove(key)
     assert index._words.size <= 4 * 16
     for key in range(995, 1000):
-        assert index.nearest(sketches[key], 0) == (key, 0)
+        assert index.find_nearest(sketches[key], 0) == (key, 0)
 
 
 def test_wrong_lengths_and_double_keys_are_refused() -> None:
@@ -68,7 +68,7 @@ def test_wrong_lengths_and_double_keys_are_refused() -> None:
     with pytest.raises(InvalidInput, match="already"):
         index.add(1, bytes(8))
     with pytest.raises(InvalidInput, match="got 7"):
-        index.nearest(bytes(7), 3)
+        index.find_nearest(bytes(7), 3)
     with pytest.raises(InvalidInput, match="multiple of 8"):
         HammingIndex(12)
 

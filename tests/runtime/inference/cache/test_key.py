@@ -9,8 +9,8 @@ import pytest
 
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidInput, UnknownModel
-from drlctl.runtime.inference.cache import question_of
-from drlctl.runtime.inference.cache.key import lossy_cuts_of
+from drlctl.runtime.inference.cache import make_question
+from drlctl.runtime.inference.cache.key import find_lossy_cuts
 from drlctl.runtime.messages import Decision
 
 
@@ -35,9 +35,9 @@ def test_unknown_exits_and_stages_are_refused(manifest: Manifest) -> None:
     """Unknown exits and negative stages are refused."""
     decision = Decision(model=manifest.model, variant="fp32", cuts=(0, 0), exit=2)
     with pytest.raises(UnknownModel, match="no exit 7"):
-        question_of(manifest, msgspec.structs.replace(decision, exit=7), tenant="a")
+        make_question(manifest, msgspec.structs.replace(decision, exit=7), tenant="a")
     with pytest.raises(InvalidInput, match="must be >= 0"):
-        question_of(manifest, decision, tenant="a", stage=-1)
+        make_question(manifest, decision, tenant="a", stage=-1)
 
 
 def test_other_weights_or_thresholds_are_another_version(manifest: Manifest) -> None:
@@ -55,7 +55,7 @@ def test_early_exits_and_lossy_codecs_are_part_of_the_key(manifest: Manifest) ->
     """The key depends on early exits and lossy codecs, but not on lossless ones."""
     whole = Decision(model=manifest.model, variant="fp32", cuts=(2, 4), exit=2)
     changes: tuple[dict[str, object], ...] = ({}, {"early_exit": True}, {"codec": "int8"}, {"codec": "identity+zstd"})
-    plain, early, lossy, lossless = (question_of(manifest, msgspec.structs.replace(whole, **change), tenant="a") for change in changes)
+    plain, early, lossy, lossless = (make_question(manifest, msgspec.structs.replace(whole, **change), tenant="a") for change in changes)
     assert len({plain, early, lossy}) == 3
     assert (lossy.codec, lossy.lossy_cuts) == ("int8", (2, 4))
     assert lossless == plain
@@ -77,4 +77,4 @@ def test_lossy_cuts_by_hand(manifest: Manifest, codec: str, cuts: tuple[int, int
     """Only cuts that are still to be encoded after this stage are part of the key."""
     decision = Decision(model=manifest.model, variant="fp32", cuts=cuts, exit=2, codec=codec)
     assert manifest.end(decision) == 7
-    assert lossy_cuts_of(decision, manifest.end(decision), stage) == lossy_cuts
+    assert find_lossy_cuts(decision, manifest.end(decision), stage) == lossy_cuts

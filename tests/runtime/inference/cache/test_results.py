@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache
-from drlctl.runtime.inference.cache.results import Hit, entry_bytes
+from drlctl.runtime.inference.cache.results import Hit, count_entry_bytes
 
 ASKED = Question(tenant="a", model="m", version="1", variant="fp32", exit=0)
 OTHERS = [
@@ -66,7 +66,7 @@ def test_equal_inputs_only_without_a_bound() -> None:
 
 def test_counters_by_hand() -> None:
     """Every look-up, refusal and eviction is counted once, by its reason."""
-    room = entry_bytes(ASKED, key(1, 1), answer(0.0))
+    room = count_entry_bytes(ASKED, key(1, 1), answer(0.0))
     cache = ResultCache(CacheConfig(max_bytes=2 * room, ttl_s=10.0, max_distance=1))
     cache.store(ASKED, key(1, 0), answer(1.0), 0.0)
     cache.store(ASKED, key(1, 0), answer(1.5), 1.0)
@@ -99,7 +99,7 @@ def test_an_entry_expires_after_its_own_lifetime() -> None:
     cache.store(ASKED, key(2), answer(2.0), 0.0, left_s=2.0)
     cache.store(ASKED, key(3), answer(3.0), 1.0, left_s=2.0)
     cache.store(ASKED, key(3), answer(4.0), 2.0)
-    assert [(each.number, each.left_s) for each in cache.since(0, 2.5)] == [(1, 8.5), (2, 0.5), (4, 9.5)]
+    assert [(each.number, each.left_s) for each in cache.list_newer(0, 2.5)] == [(1, 8.5), (2, 0.5), (4, 9.5)]
     assert [value_of(cache.lookup(ASKED, key(number), 3.0)) for number in (1, 2, 3)] == [1.0, None, 4.0]
     assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [None, None, 4.0]
 
@@ -188,7 +188,7 @@ def _play(steps: list[tuple[str, int, int, int, float]], config: CacheConfig) ->
             model = [row for row in model if (row[0], row[1].digest) != (question, print_.digest)]
             if cache.store(question, print_, answer(number), at_s):
                 model.append((question, print_, number, at_s))
-            while sum(entry_bytes(row[0], row[1], answer(0)) for row in model) > config.max_bytes:
+            while sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model) > config.max_bytes:
                 model.pop(0)
         else:
             hit = cache.lookup(question, print_, at_s)
@@ -197,7 +197,7 @@ def _play(steps: list[tuple[str, int, int, int, float]], config: CacheConfig) ->
             used = [row for row in model if row[2] == value_of(hit)]
             model = [row for row in model if row not in used] + used
         assert len(cache) == len(model)
-        assert cache.num_bytes == sum(entry_bytes(row[0], row[1], answer(0)) for row in model) <= config.max_bytes
+        assert cache.num_bytes == sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model) <= config.max_bytes
     return seen
 
 

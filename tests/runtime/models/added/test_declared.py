@@ -13,12 +13,12 @@ from torch import nn
 from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs
 from drlctl.runtime.artifacts.reading import CLASS, softmax
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
-from drlctl.runtime.inference.answers import best_class
-from drlctl.runtime.models.added.published import published_settings
+from drlctl.runtime.inference.answers import find_best_class
+from drlctl.runtime.models.added.published import read_published_settings
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.building.combined import _adapt
 from drlctl.runtime.models.graph.onnx_file import read_graph
-from drlctl.runtime.models.graph.untouched import in_onnx_runtime
+from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.training.model import _check_trainable
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, paint, write
@@ -49,13 +49,13 @@ def write_redness(folder: Path, last: str) -> Path:
     ],
 )
 def test_names_are_read_in_their_usual_forms(metadata: dict[str, str]) -> None:
-    [source] = published_settings(None, metadata)
+    [source] = read_published_settings(None, metadata)
     assert source.settings.classes == ("red", "blue")
 
 
 @pytest.mark.parametrize("text", ["", "80", "[" * 500, "{0: []}", "{'a': 0, 'b': []}", "__import__('os')"])
 def test_names_that_cannot_be_read_are_a_warning(text: str, caplog: pytest.LogCaptureFixture) -> None:
-    assert published_settings(None, {"names": text}) == []
+    assert read_published_settings(None, {"names": text}) == []
     assert "--classes" in caplog.text
 
 
@@ -106,10 +106,10 @@ def test_a_single_score_decides_between_two_classes(last: str, tmp_path: Path) -
     assert (manifest.variants["fp32"].accuracy["test"], manifest.warnings) == ((1,), ())
     [red], [blue] = (answers(engine, [picture])[0] for picture in (RED, BLUE))
     assert red.shape == (1, 1)
-    assert best_class(manifest, [red]) == pytest.approx((1, 0.574443))
-    assert best_class(manifest, [blue]) == pytest.approx((0, 0.880797))
+    assert find_best_class(manifest, [red]) == pytest.approx((1, 0.574443))
+    assert find_best_class(manifest, [blue]) == pytest.approx((0, 0.880797))
     batch = np.concatenate([red, blue])
-    assert best_class(manifest, [batch]) is None, "two answers are not the scores of two classes"
+    assert find_best_class(manifest, [batch]) is None, "two answers are not the scores of two classes"
 
     asked = msgspec.convert(
         {
@@ -123,7 +123,7 @@ def test_a_single_score_decides_between_two_classes(last: str, tmp_path: Path) -
 
     in_task = read_graph(file)
     _adapt(in_task, manifest, manifest.input)
-    [logits] = in_onnx_runtime(in_task)([RED]).values()
+    [logits] = wrap_onnx_model(in_task)([RED]).values()
     assert softmax(logits)[0, 1] == pytest.approx(0.574443, abs=1e-5)
 
 

@@ -14,8 +14,8 @@ from onnxruntime.transformers.float16 import convert_float_to_float16
 
 from drlctl.runtime.artifacts.tensor_types import to_message, to_texts
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
-from drlctl.runtime.inference.deviation import difference_of
-from drlctl.runtime.inference.engine import random_inputs
+from drlctl.runtime.inference.deviation import measure_deviation
+from drlctl.runtime.inference.engine import make_random_inputs
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import graph_variants
@@ -90,7 +90,7 @@ def test_lengths_travel_across_cuts(tmp_path: Path) -> None:
     for length in (1, 5, 40):
         assert_like_file(engine, file, RNG.random((1, length, 3), np.float32))
     for cut in range(engine.manifest.num_stages):
-        tensors = random_inputs(engine.manifest.variants["fp32"], cut, RNG)
+        tensors = make_random_inputs(engine.manifest.variants["fp32"], cut, RNG)
         assert engine.run("fp32", cut, engine.manifest.num_stages, 0, tensors)[0].shape == (1, 5, 3)
 
 
@@ -253,7 +253,7 @@ def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: 
 @pytest.mark.slow
 def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that fails is left out, with the reason."""
-    monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.with_model(doubled(graph.model, "w")))
+    monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.replace_model(doubled(graph.model, "w")))
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
     options = {"unlabelled": paint(tmp_path, red="red"), "mean": (0.0,), "std": (1.0,), "answer": "tensors"}
     manifest = add(file, variants=("fp32", "int8", "fp16"), **options).manifest
@@ -264,6 +264,6 @@ def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkey
 
 def test_differences_by_hand() -> None:
     """A small value counts beside large ones.  Integers, shapes and the places of NaN must be equal."""
-    assert difference_of([np.float32([4, 1.5, np.nan])], [np.float32([4, 1, np.nan])])[:2] == pytest.approx((0.5 / (1 + 1), 0.5))
+    assert measure_deviation([np.float32([4, 1.5, np.nan])], [np.float32([4, 1, np.nan])])[:2] == pytest.approx((0.5 / (1 + 1), 0.5))
     for found, expected in (([1], [2]), ([1.0, 1.0], [1.0]), ([np.nan], [1.0]), ([1.0], [np.inf])):
-        assert difference_of([np.array(found)], [np.array(expected)]).relative == np.inf
+        assert measure_deviation([np.array(found)], [np.array(expected)]).relative == np.inf

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, config_folder, published_settings
+from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, find_config_folder, read_published_settings
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, merge
 
 YOLO = {"task": "detect", "imgsz": "[320, 640]", "names": "{0: 'cat', 1: \"o'clock\"}"}
@@ -23,7 +23,7 @@ PHOTOGRAPH = Image.fromarray(np.random.default_rng(0).integers(0, 256, (301, 437
 def read(folder: Path, files: dict[str, Any]) -> tuple[Settings, dict[str, str]]:
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
-    return merge(published_settings(folder, {}))
+    return merge(read_published_settings(folder, {}))
 
 
 def prepared(settings: Any) -> np.ndarray:
@@ -154,7 +154,7 @@ def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     ],
 )
 def test_ultralytics(keys: dict[str, str], answer: str, boxes: str | None, fit: str) -> None:
-    settings, _ = merge(published_settings(None, YOLO | keys))
+    settings, _ = merge(read_published_settings(None, YOLO | keys))
     assert (settings.answer, settings.boxes, settings.fit) == (answer, boxes, fit)
     assert settings.classes == (None if answer == "tensors" else ("cat", "o'clock"))
 
@@ -182,19 +182,19 @@ def test_a_wrong_value_is_named(file: str, key: str, value: object, tmp_path: Pa
 @pytest.mark.parametrize("text", ["__import__('os').abort()", "[" * 1000, "{[]: 1}", "['cat']", "\0"])
 def test_metadata_is_not_executed(text: str) -> None:
     with pytest.raises(InvalidModel, match="'names' in the metadata"):
-        published_settings(None, YOLO | {"names": text})
+        read_published_settings(None, YOLO | {"names": text})
 
 
 @pytest.mark.parametrize("text", ['{"port": 80, "model_type": 1}', "[]", "// no JSON"])
 def test_the_config_of_another_program_is_ignored(text: str, tmp_path: Path) -> None:
     (tmp_path / CONFIG).write_text(text)
-    assert published_settings(tmp_path, {"task": "mine"}) == []
+    assert read_published_settings(tmp_path, {"task": "mine"}) == []
 
 
 def test_the_folder_of_a_link_in_the_cache_of_the_hub(tmp_path: Path) -> None:
     link = tmp_path / "snapshot/onnx/model.onnx"
     link.parent.mkdir(parents=True)
     link.symlink_to(tmp_path / "blobs/0a1b")
-    assert config_folder(link) == tmp_path / "snapshot"
+    assert find_config_folder(link) == tmp_path / "snapshot"
     (link.parent / CONFIG).touch()
-    assert config_folder(link) == link.parent
+    assert find_config_folder(link) == link.parent

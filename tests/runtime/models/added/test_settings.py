@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
-from drlctl.runtime.inference.answers import best_class, class_probabilities, is_answer
+from drlctl.runtime.inference.answers import find_best_class, is_answer, read_class_probabilities
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import describe
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, assert_like_file, paint, write
@@ -112,7 +112,7 @@ def test_channels_can_be_last_where_the_file_does_not_say(tmp_path: Path) -> Non
 def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
     """Other values that are not finite are no answer."""
     manifest = add(classifier(tmp_path), **PLAIN).manifest
-    assert best_class(manifest, [np.float32([[0, -np.inf, 0]])]) == (0, 0.5)
+    assert find_best_class(manifest, [np.float32([[0, -np.inf, 0]])]) == (0, 0.5)
     valid = [is_answer(manifest, "fp32", 0, [np.float32([[0, value, 0]])]) for value in (-np.inf, np.inf, np.nan)]
     assert valid == [True, False, False]
 
@@ -138,7 +138,7 @@ def test_the_confidence_is_the_networks_own(ending: str, tmp_path: Path) -> None
     """A softmax is neither removed nor applied twice."""
     file = classifier(tmp_path, ending, np.log(np.float32(8)) * EYE)
     engine = add(file, **PLAIN)
-    assert best_class(engine.manifest, answers(engine, [RED])[0]) == (0, pytest.approx(0.8))
+    assert find_best_class(engine.manifest, answers(engine, [RED])[0]) == (0, pytest.approx(0.8))
     assert_like_file(engine, file, np.float32(RED / 255))
 
 
@@ -148,8 +148,8 @@ def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
     for ending, options in (("y = Sigmoid(z)", {}), ("y = Identity(z)", {"answer": "labels"})):
         engine = add(classifier(tmp_path, ending, np.log(np.float32([[4, 9, 0.25]] * 3))), classes=("a", "b", "c"), **PLAIN, **options)
         outputs = answers(engine, [RED])[0]
-        assert (engine.manifest.answer, best_class(engine.manifest, outputs)) == ("labels", None)
-        assert class_probabilities(engine.manifest, outputs) == pytest.approx([0.8, 0.9, 0.2])
+        assert (engine.manifest.answer, find_best_class(engine.manifest, outputs)) == ("labels", None)
+        assert read_class_probabilities(engine.manifest, outputs) == pytest.approx([0.8, 0.9, 0.2])
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.graph.onnx_file import read_graph
 from drlctl.runtime.models.graph.pooling import pool_answers
-from drlctl.runtime.models.graph.untouched import in_onnx_runtime
+from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from tests.runtime.models.onnx_files import answers, arrays, write
@@ -55,7 +55,7 @@ def test_a_file_gets_the_declared_pooling_without_its_padding(config: dict[str, 
     declare(tmp_path, config)
     spec = add_spec(write_encoder(tmp_path), ModelOptions())
     assert (spec.answer, spec.reading.outputs) == ("embedding", (1,))
-    outputs = in_onnx_runtime(read_graph(Path(str(spec.graph))))([IDS, np.sign(IDS)])
+    outputs = wrap_onnx_model(read_graph(Path(str(spec.graph))))([IDS, np.sign(IDS)])
     np.testing.assert_array_equal(outputs["last_hidden_state"], TABLE[IDS])
     np.testing.assert_allclose(outputs["sentence_embedding"], [expected], rtol=1e-5)
 
@@ -97,7 +97,7 @@ def test_a_module_of_the_hub_is_pooled_at_any_length(tmp_path: Path, monkeypatch
     declare(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')
     monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched("net", tmp_path, None))
-    monkeypatch.setattr(hub, "_transformers_network", lambda *_: Encoder())
+    monkeypatch.setattr(hub, "_load_transformers", lambda *_: Encoder())
     options = ModelOptions(unlabelled=arrays(tmp_path, input_ids=IDS, attention_mask=np.sign(IDS)))
     engine = Engine(build_spec(add_spec("hf://me/net", options), tmp_path))
     assert engine.manifest.output_names == ("last_hidden_state", "sentence_embedding")

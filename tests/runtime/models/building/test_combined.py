@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.reading import softmax
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.inference.answers import class_probabilities
+from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.models.added.spec import add_spec
@@ -61,9 +61,9 @@ def test_each_exit_answers_like_its_model_from_any_cut(folder: Path) -> None:
         alone = Engine(ensure_model(name, folder))
         for index in range(3):
             inputs = load_examples(ensure_model(name, folder), "test").inputs(index)
-            expected = class_probabilities(alone.manifest, alone.run("fp32", *alone.manifest.largest_segment("edge"), inputs))
+            expected = read_class_probabilities(alone.manifest, alone.run("fp32", *alone.manifest.find_largest_segment("edge"), inputs))
             given = load_examples(ensure_model("large", folder), "test").inputs(index)
-            for cut, tensors in enumerate(task.tensors_at_cuts("fp32", given)[: exit + 1]):
+            for cut, tensors in enumerate(task.run_to_cuts("fp32", given)[: exit + 1]):
                 np.testing.assert_allclose(softmax(task.run("fp32", cut, exit + 1, exit, tensors)[0][0]), expected, atol=1e-5)
 
 

@@ -90,7 +90,7 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, 
     whole = run_segment(engine, "fp32", 0, manifest.num_stages, 1, [0], [batch])
     np.testing.assert_allclose(whole.tensors[0], expected, atol=1e-5)
     (early,) = engine.run("fp32", 0, manifest.exit_ends[0], 0, [batch])
-    np.testing.assert_allclose(manifest.reading.probabilities(early, "class"), np.eye(2), atol=0.05)
+    np.testing.assert_allclose(manifest.reading.to_probabilities(early, "class"), np.eye(2), atol=0.05)
 
 
 def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model, find_model
-from drlctl.runtime.models.spec.options import ModelOptions, with_variant
+from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.small_networks import Skip, stripes
@@ -118,7 +118,7 @@ def test_another_variant_takes_the_weights_that_are_there(cache: Path, spec: Mod
     assert not any("training" in phase for phase in phases)
     hashes = [{path.name: path.read_bytes() for path in (each / "fp32").iterdir()} for each in (directory, ensure_model("own", cache))]
     assert hashes[0] == hashes[1]
-    added = with_variant(first, "pruned", 0.3)
+    added = add_variant(first, "pruned", 0.3)
     assert (added.variants, added.flops_shares, added.name) == (("fp32", "pruned"), {"pruned": 0.3}, "first")
 
 
@@ -156,5 +156,5 @@ def test_what_cannot_be_is_refused_before_training(target: str, options: ModelOp
 def test_models_without_data_are_not_compressed() -> None:
     """A model without data cannot be compressed."""
     with pytest.raises(InvalidConfig, match="is not trained"):
-        with_variant(ZOO["resnet"], "pruned", 0.5)
-    assert with_variant(ZOO["digits-cnn"], "pruned+int8", None).name == "digits-cnn-pruned+int8"
+        add_variant(ZOO["resnet"], "pruned", 0.5)
+    assert add_variant(ZOO["digits-cnn"], "pruned+int8", None).name == "digits-cnn-pruned+int8"

@@ -12,7 +12,7 @@ import pytest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import arrays
-from drlctl.runtime.models.datasets.arrays import Arrays, by_example, in_order, read_arrays
+from drlctl.runtime.models.datasets.arrays import Arrays, order_inputs, read_arrays, split_by_example
 
 IDS = np.arange(12).reshape(3, 4)
 
@@ -31,11 +31,11 @@ def test_a_single_array_needs_no_name(tmp_path: Path) -> None:
     """A file of `numpy.save` fits any single input, and several are found by name."""
     np.save(tmp_path / "a.npy", IDS)
     found = read_arrays(tmp_path / "a.npy")
-    (only,) = in_order(found.inputs, ["x"], "a.npy")
+    (only,) = order_inputs(found.inputs, ["x"], "a.npy")
     np.testing.assert_array_equal(only, IDS)
-    assert in_order({"b": 1, "a": 2}, ["a", "b"], "a.npz") == [2, 1]
+    assert order_inputs({"b": 1, "a": 2}, ["a", "b"], "a.npz") == [2, 1]
     with pytest.raises(InvalidDataset, match="must have the network's inputs a, b; got a, c"):
-        in_order({"a": 1, "c": 2}, ["a", "b"], "a.npz")
+        order_inputs({"a": 1, "c": 2}, ["a", "b"], "a.npz")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_wrong_content_is_explained(content: dict[str, Any], message: str, tmp_p
     """Objects, which need pickle, are refused too."""
     np.savez(tmp_path / "a.npz", **content)
     with pytest.raises(InvalidDataset, match=message):
-        by_example(
+        split_by_example(
             read_arrays(tmp_path / "a.npz"), [TensorType(name=name, dtype="int64", shape=(1, 4)) for name in "xy" if name in content], ""
         )
 
@@ -86,12 +86,12 @@ def test_arrays_are_divided_as_the_inputs_are_declared() -> None:
     shapes = {"batch": (None, 4), "plain": (4,), "state": (3, 4), "rate": ()}
     types = [TensorType(name=name, dtype="int64", shape=shape) for name, shape in shapes.items()]
     arrays = {"batch": IDS[:2], "plain": IDS[:2], "state": IDS, "rate": np.array(16000)}
-    assert [column.shape for column in by_example(Arrays(arrays, None, ()), types, "")] == [(2, 1, 4), (2, 4), (2, 3, 4), (2,)]
+    assert [column.shape for column in split_by_example(Arrays(arrays, None, ()), types, "")] == [(2, 1, 4), (2, 4), (2, 3, 4), (2,)]
 
 
 def test_a_series_is_one_example() -> None:
     """The only input has any length, and no batch axis."""
-    (column,) = by_example(Arrays({"x": IDS[0]}, None, ()), [TensorType(name="x", dtype="int64", shape=(None,))], "")
+    (column,) = split_by_example(Arrays({"x": IDS[0]}, None, ()), [TensorType(name="x", dtype="int64", shape=(None,))], "")
     assert column.shape == (1, 4)
 
 

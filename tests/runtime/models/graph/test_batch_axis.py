@@ -11,9 +11,9 @@ from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.models.graph.batch_axis import BATCH, for_batches, open_batch_axis
-from drlctl.runtime.models.graph.staged_graph import tensor_spec
-from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, trial_session
+from drlctl.runtime.models.graph.batch_axis import BATCH, enable_batches, open_batch_axis
+from drlctl.runtime.models.graph.staged_graph import read_tensor_spec
+from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_session
 
 
 def graph(
@@ -32,8 +32,8 @@ def graph(
 
 
 def batched(single: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
-    """`for_batches` of a model with fixed shapes."""
-    return for_batches(single, [tensor_spec(value, value.name) for value in single.graph.input], {"x": 2}, weights)
+    """`enable_batches` of a model with fixed shapes."""
+    return enable_batches(single, [read_tensor_spec(value, value.name) for value in single.graph.input], {"x": 2}, weights)
 
 
 def test_every_segment_of_a_built_model_is_open(digits_model: Path) -> None:
@@ -68,7 +68,7 @@ def test_constant_reshape_keeps_its_batch(allowzero: int) -> None:
     single = graph(nodes, {"flat": [1, 6], "bias": [0, 1, 2, 3, 4, 5]}, (1, 2, 3), (1, 6))
     opened, _ = batched(single)
     x = np.arange(24, dtype=np.float32).reshape(4, 2, 3)
-    (y,) = trial_session(opened).run(None, {"x": x})
+    (y,) = open_trial_session(opened).run(None, {"x": x})
     np.testing.assert_array_equal(y, x.reshape(4, 6) + np.arange(6))
 
 

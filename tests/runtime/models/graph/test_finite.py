@@ -8,7 +8,7 @@ import pytest
 from onnx import numpy_helper
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.cut_points import find_cuts, finite_cuts
+from drlctl.runtime.models.graph.cut_points import find_cuts, keep_finite_cuts
 from tests.runtime.models.graphs import SHAPE, GraphWriter
 
 PICTURE = np.ones(SHAPE, np.float32)
@@ -28,7 +28,7 @@ def test_no_cut_between_a_mask_and_its_softmax() -> None:
     """Only the cut after the mask is left out."""
     model = masked()
     found = find_cuts(model.graph)
-    kept = finite_cuts(model, found, [PICTURE])
+    kept = keep_finite_cuts(model, found, [PICTURE])
     assert [cut.position for cut in found if cut not in kept] == [3]
 
 
@@ -36,4 +36,4 @@ def test_where_an_exit_leaves_values_must_be_finite() -> None:
     """A network with NaN or infinity at a required cut is refused."""
     model = masked()
     with pytest.raises(InvalidModel, match="NaN or infinity"):
-        finite_cuts(model, find_cuts(model.graph), [np.full(SHAPE, np.nan, np.float32)])
+        keep_finite_cuts(model, find_cuts(model.graph), [np.full(SHAPE, np.nan, np.float32)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from onnx import helper
 
-from drlctl.runtime.models.graph.cut_points import node_flops
+from drlctl.runtime.models.graph.cut_points import count_node_flops
 
 SHAPES = {
     "image": (1, 3, 8, 8),
@@ -39,4 +39,4 @@ CASES = [
 @pytest.mark.parametrize(("op_type", "inputs", "output", "attributes", "expected"), CASES)
 def test_work_of_an_operator(op_type: str, inputs: list[str], output: str, attributes: dict[str, int], expected: int) -> None:
     """Products count two operations per term, other operators one per element, and moving data none."""
-    assert node_flops(helper.make_node(op_type, inputs, [output], **attributes), SHAPES) == expected
+    assert count_node_flops(helper.make_node(op_type, inputs, [output], **attributes), SHAPES) == expected

@@ -49,7 +49,7 @@ def test_other_widths_are_alike(reference: StagedGraph) -> None:
     slim = chain_of_blocks(3, (1,), seed=5, channels=4)
     wide = chain_of_blocks(3, (1,), seed=6, channels=8)
     check(slim, reference)
-    assert [spec.shape[1] for spec in stage_like(wide, reference).specs(1)] == [8] * len(reference.cuts[1])
+    assert [spec.shape[1] for spec in stage_like(wide, reference).get_specs(1)] == [8] * len(reference.cuts[1])
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ def test_a_narrow_layer_moves_the_cut(reference: StagedGraph) -> None:
     wide = writer.conv(few, in_channels=1)
     narrow = writer.model([writer.head(wide), writer.head(writer.block(writer.block(wide)))])
     check(narrow, reference)
-    assert stage_like(narrow, reference).specs(reference.exit_ends[0])[0].shape[1] == 1
+    assert stage_like(narrow, reference).get_specs(reference.exit_ends[0])[0].shape[1] == 1
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.staged_graph import StagedGraph, read_by
+from drlctl.runtime.models.graph.staged_graph import StagedGraph, list_reads
 from drlctl.runtime.models.quantise.graph_variants import int8
 from tests.runtime.models.graphs import run
 
@@ -94,19 +94,24 @@ def test_open_shapes_are_refused() -> None:
     model = skip_model()
     model.graph.input[0].type.tensor_type.shape.dim[0].dim_param = "batch"
     with pytest.raises(InvalidModel, match="no fixed shape"):
-        StagedGraph(model, CUTS, [["logits"]], [4]).specs(0)
+        StagedGraph(model, CUTS, [["logits"]], [4]).get_specs(0)
 
 
 def test_a_branch_reads_tensors_from_outside() -> None:
     """Its own tensors do not count."""
     nodes = [helper.make_node("Add", ["a", "b"], ["inner"]), helper.make_node("Relu", ["inner"], ["result"])]
     body = helper.make_graph(nodes, "body", [], [helper.make_tensor_value_info(name, TensorProto.FLOAT, SHAPE) for name in ("result", "c")])
-    assert set(read_by(helper.make_node("If", ["flag"], ["one", "other"], then_branch=body, else_branch=body))) == {"flag", "a", "b", "c"}
+    assert set(list_reads(helper.make_node("If", ["flag"], ["one", "other"], then_branch=body, else_branch=body))) == {
+        "flag",
+        "a",
+        "b",
+        "c",
+    }
 
 
 def test_segments_of_a_graph() -> None:
     """S stages have S(S+1)/2 segments without a head, and each exit has as many with one as its end plus 1."""
-    segments = StagedGraph(skip_model(), CUTS, [["logits"]], [4]).segments()
+    segments = StagedGraph(skip_model(), CUTS, [["logits"]], [4]).list_segments()
     assert len(segments) == 10 + 5
     assert len(set(segments)) == len(segments)
 

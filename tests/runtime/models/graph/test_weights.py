@@ -9,12 +9,12 @@ import pytest
 from onnx import helper
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.artifacts.manifest import payload_bytes
+from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import trial_session
-from drlctl.runtime.models.graph.weights import MIN_DETACHED_BYTES, detach_weights, detached_names
+from drlctl.runtime.models.graph.trial import open_trial_session
+from drlctl.runtime.models.graph.weights import MIN_DETACHED_BYTES, detach_weights, list_detached_names
 from drlctl.runtime.models.quantise.graph_variants import int8
 from tests.runtime.models.graphs import SHAPE, assert_splits_transparently, chain_of_blocks, run
 
@@ -44,9 +44,9 @@ def graph(request: pytest.FixtureRequest) -> StagedGraph:
 def test_detached_segments_give_the_same_bits(graph: StagedGraph) -> None:
     """A segment gives exactly the same results with separately stored weights."""
     thin, arrays = detach_weights(graph)
-    for segment in graph.segments():
+    for segment in graph.list_segments():
         part = thin.extract(*segment)
-        session = trial_session(part, arrays)
+        session = open_trial_session(part, arrays)
         specs = [TensorSpec(shape=tuple(value.shape), dtype=np_dtype(value.type)) for value in session.get_inputs()]
         tensors = [draw_examples([spec], 1, np.random.default_rng(3)).images[0] for spec in specs]
         feeds = {value.name: tensor for value, tensor in zip(session.get_inputs(), tensors, strict=True)}
@@ -60,7 +60,7 @@ def test_detached_segments_are_small(graph: StagedGraph) -> None:
     assert all(array.nbytes >= MIN_DETACHED_BYTES for array in arrays.values())
     assert len(arrays) >= 4
     whole, small = (len(each.extract(0, graph.num_stages, None).SerializeToString()) for each in (graph, thin))
-    inside = detached_names(thin.extract(0, graph.num_stages, None))
+    inside = list_detached_names(thin.extract(0, graph.num_stages, None))
     assert whole - small > 0.95 * sum(arrays[name].nbytes for name in inside)
 
 
@@ -70,7 +70,7 @@ def test_quantised_stages_split_transparently() -> None:
     graph = quantised()
     image = draw_examples([TensorSpec(shape=SHAPE, dtype="uint8")], 1, np.random.default_rng(4)).images[0]
     wholes = [run(graph.extract(0, end, exit), [image])[0] for exit, end in enumerate(graph.exit_ends)]
-    assert "uint8" in {spec.dtype for cut in range(1, graph.num_stages) for spec in graph.specs(cut)}
+    assert "uint8" in {spec.dtype for cut in range(1, graph.num_stages) for spec in graph.get_specs(cut)}
     assert_splits_transparently(graph, [image], wholes, rtol=0)
 
 
@@ -84,15 +84,15 @@ def test_the_graph_is_left_alone(graph: StagedGraph) -> None:
 def test_payload_bytes() -> None:
     """`payload_bytes` is the sum over tensors of elements times the dtype's size."""
     specs = [TensorSpec(shape=(2, 3), dtype="float32"), TensorSpec(shape=(5,), dtype="uint8")]
-    assert payload_bytes(specs) == 29
-    assert payload_bytes([TensorSpec(shape=(), dtype="int64")]) == 8
+    assert count_payload_bytes(specs) == 29
+    assert count_payload_bytes([TensorSpec(shape=(), dtype="int64")]) == 8
 
 
 def test_every_dtype_of_the_wire_has_a_size() -> None:
     """Every dtype of messages has a size."""
     for dtype in ("float32", "float16", "uint8", "int8", "int32", "int64"):
         spec = msgspec.convert({"shape": (3,), "dtype": dtype}, TensorSpec)
-        assert payload_bytes([spec]) == np.zeros(3, dtype=dtype).nbytes
+        assert count_payload_bytes([spec]) == np.zeros(3, dtype=dtype).nbytes
 
 
 def np_dtype(kind: str) -> str:

@@ -12,7 +12,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork, lowres, slim
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import seeded
+from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.networks.pixels import LowResolution, PixelInput
 from drlctl.runtime.models.spec.zoo import FitSpec
 from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
@@ -29,7 +29,7 @@ def factory(width: float) -> nn.Module:
 @pytest.fixture(scope="module")
 def trained() -> TrainedNetwork:
     """The trained network at full width."""
-    with seeded(0):
+    with use_seed(0):
         network = factory(1.0)
     train = stripes(300, 1)
     train_seeded(network, train, FIT)

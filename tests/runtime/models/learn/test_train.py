@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import Teacher, seeded
+from drlctl.runtime.models.learn.train import Teacher, use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
 from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
@@ -24,7 +24,7 @@ TRAIN, TEST = stripes(300, 1), stripes(90, 2)
 
 def untrained(seed: int = 0) -> nn.Module:
     """A residual network with two exits."""
-    with seeded(seed):
+    with use_seed(seed):
         return add_exits(Residual(), picture(), count=1)
 
 
@@ -73,7 +73,7 @@ def test_loss_with_a_teacher_by_hand() -> None:
     """The distillation loss has its hand-computed value."""
     student, taught = torch.tensor([[2.0, 0.0]]), torch.tensor([[0.0, 4.0]])
     teacher = Teacher(network=_AsList(nn.Identity()), temperature=2.0, share=0.6)
-    (loss,) = fitting._losses([student], taught, torch.tensor([0]), teacher, 0.0)
+    (loss,) = fitting._compute_losses([student], taught, torch.tensor([0]), teacher, 0.0)
     p, q = np.array([1, np.exp(2)]) / (1 + np.exp(2)), np.array([np.exp(1), 1]) / (1 + np.exp(1))
     expected = 0.4 * np.log(1 + np.exp(-2)) + 0.6 * 4 * (p * np.log(p / q)).sum()
     assert loss.item() == pytest.approx(expected, rel=1e-5)
@@ -108,12 +108,12 @@ def test_augmentation_moves_and_mirrors() -> None:
     """Images are shifted by at most the limit, and mirrored half of the time."""
     images = torch.zeros((400, 1, 9, 9), dtype=torch.uint8)
     images[:, 0, 4, 2] = 255
-    with seeded(0):
-        rows, columns = fitting._shifted(images, 1)[:, 0].nonzero(as_tuple=True)[1:]
+    with use_seed(0):
+        rows, columns = fitting._shift(images, 1)[:, 0].nonzero(as_tuple=True)[1:]
     assert sorted(set(rows.tolist())) == [3, 4, 5]
     assert sorted(set(columns.tolist())) == [1, 2, 3]
-    with seeded(0):
-        columns = fitting._mirrored(images)[:, 0].nonzero(as_tuple=True)[2]
+    with use_seed(0):
+        columns = fitting._mirror(images)[:, 0].nonzero(as_tuple=True)[2]
     assert sorted(set(columns.tolist())) == [2, 6]
     assert 150 < (columns == 6).sum() < 250
 

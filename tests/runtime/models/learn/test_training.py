@@ -10,14 +10,14 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.models.datasets.digits import enlarge, load_splits
-from drlctl.runtime.models.learn.train import Progress, seeded, train_network
+from drlctl.runtime.models.learn.train import Progress, train_network, use_seed
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
 
 
 def fit(spec: ModelSpec, train: Examples, progress: Progress) -> nn.Module:
     """The trained network of a specification."""
-    with seeded(spec.fit.seed):
+    with use_seed(spec.fit.seed):
         network = digits_cnn(**spec.arguments)
         train_network(network, train, spec.fit, progress=progress)
     return network

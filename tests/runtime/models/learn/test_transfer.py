@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import seeded
+from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.learn.trained_network import ListedLogits
 from drlctl.runtime.models.learn.transfer import FrozenLayers, freeze_start, replace_head, split_frozen
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
@@ -91,7 +91,7 @@ def test_network_without_logits_is_refused() -> None:
 @pytest.mark.parametrize("num_exits", [0, 2])
 def test_training_of_the_other_layers(num_exits: int) -> None:
     """The frozen layers run in ONNX Runtime: outputs are the same, exits before and after the border learn, and frozen layers stay."""
-    with seeded(0):
+    with use_seed(0):
         network: nn.Module = Residual()
         train_seeded(ListedLogits(network), stripes(300, 3), FIT)
         freeze_start(network, picture(), 0.5)
@@ -139,7 +139,7 @@ def photographs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A network with weights learns the classes of nested folders, with an early exit, and a variant for pictures from lossy codecs."""
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
-    with seeded(0):
+    with use_seed(0):
         torch.save(pretrained().state_dict(), tmp_path / "weights.pt")
     options = ModelOptions(
         weights=str(tmp_path / "weights.pt"), shape=(1, 3, SIDE, SIDE), variants=("fp32", "robust"), num_exits=1, freeze=0.2, epochs=12

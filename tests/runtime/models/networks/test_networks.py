@@ -13,16 +13,16 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.batch_axis import for_batches
+from drlctl.runtime.models.graph.batch_axis import enable_batches
 from drlctl.runtime.models.graph.cut_points import CutPoint, find_cuts
 from drlctl.runtime.models.graph.match_stages import stage_like
-from drlctl.runtime.models.graph.partition import cuts_after, stage, stage_at
+from drlctl.runtime.models.graph.partition import find_cuts_after, stage, stage_at
 from drlctl.runtime.models.learn.export import export_graph
-from drlctl.runtime.models.networks.blocks import scaled
+from drlctl.runtime.models.networks.blocks import scale_channels
 from drlctl.runtime.models.networks.generator import generator
 from drlctl.runtime.models.networks.lstm import lstm
 from drlctl.runtime.models.networks.resnet import resnet
-from drlctl.runtime.transport.codecs.raw import spec_of
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from tests.runtime.models.graphs import assert_splits_transparently, run
 
 pytestmark = pytest.mark.slow
@@ -112,7 +112,7 @@ def test_exits_are_at_rising_depth(small_resnet: Exported) -> None:
 
 def test_cuts_behind_named_submodules(small_resnet: Exported) -> None:
     """Cuts can be given by submodule, and the error for an unknown one lists them."""
-    chosen = cuts_after(small_resnet.model.graph, small_resnet.cuts, ["stem", "groups.0", "groups.1", "groups.2"])
+    chosen = find_cuts_after(small_resnet.model.graph, small_resnet.cuts, ["stem", "groups.0", "groups.1", "groups.2"])
     assert [cut.specs[0].shape for cut in chosen] == [(1, 3, 16, 16), (1, 8, 16, 16), (1, 8, 16, 16), (1, 16, 8, 8), (1, 32, 4, 4)]
     graph = stage(small_resnet.model, after=["groups.0", "groups.1", "groups.2"])
     assert graph.exit_ends == (1, 2, 3)
@@ -150,8 +150,8 @@ def test_narrower_variant_is_staged_alike(small_resnet: Exported) -> None:
 
 def test_scaled_widths() -> None:
     """Scaled widths are multiples of 8, and at most a tenth below the exact value."""
-    assert [scaled(32, width) for width in (1.0, 0.5, 0.25, 0.1, 0.75)] == [32, 16, 8, 8, 24]
-    assert scaled(20, 1.0) == 24
+    assert [scale_channels(32, width) for width in (1.0, 0.5, 0.25, 0.1, 0.75)] == [32, 16, 8, 8, 24]
+    assert scale_channels(20, 1.0) == 24
 
 
 def test_generator_refuses_sizes_it_cannot_reach() -> None:
@@ -168,9 +168,9 @@ def test_whole_graph_is_the_network(exported: Exported) -> None:
 
 def test_requests_can_be_computed_together(exported: Exported, request: pytest.FixtureRequest) -> None:
     """The batch axis of every network except the LSTM can be made dynamic."""
-    _, reason = for_batches(
+    _, reason = enable_batches(
         exported.model,
-        [spec_of(exported.example.numpy())],
+        [make_tensor_spec(exported.example.numpy())],
         {value.name: len(value.type.tensor_type.shape.dim) for value in exported.model.graph.value_info},
     )
     assert bool(reason) == ("lstm" in request.node.name)

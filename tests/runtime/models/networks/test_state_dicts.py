@@ -11,7 +11,7 @@ from safetensors.torch import load as load_state
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.networks.state_dicts import as_safetensors, with_names_of
+from drlctl.runtime.models.networks.state_dicts import as_safetensors, match_state_names
 
 
 def network(name: str = "body") -> nn.Module:
@@ -20,7 +20,7 @@ def network(name: str = "body") -> nn.Module:
 
 def load(checkpoint: object, target: nn.Module, folder: Path) -> None:
     torch.save(checkpoint, folder / "net.pt")
-    target.load_state_dict(with_names_of(target, load_state(as_safetensors(folder / "net.pt"))))
+    target.load_state_dict(match_state_names(target, load_state(as_safetensors(folder / "net.pt"))))
 
 
 @pytest.mark.parametrize(

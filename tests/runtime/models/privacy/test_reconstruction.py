@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.datasets.digits import load_splits
-from drlctl.runtime.models.privacy.leakage import averaged, measure_privacy
+from drlctl.runtime.models.privacy.leakage import downsample, measure_privacy
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec
 from drlctl.runtime.models.privacy.similarity import nmse
 
@@ -118,8 +118,8 @@ def test_only_pictures_are_attacked(tiny_cache: Path) -> None:
 def test_large_maps_are_averaged_in_blocks() -> None:
     """Of a photograph, the attack rebuilds a thumbnail. Vectors and small maps stay as they are."""
     photograph = np.arange(2 * 3 * 130 * 129, dtype=np.float32).reshape(2, 3, 130, 129)
-    thumbnail = averaged(photograph)
+    thumbnail = downsample(photograph)
     assert thumbnail.shape == (2, 3, 43, 43)
     assert thumbnail[1, 2, 5, 7] == pytest.approx(photograph[1, 2, 15:18, 21:24].mean())
     for small in (photograph[:, :, :64, :64], photograph[:, 0, 0]):
-        assert averaged(small) is small
+        assert downsample(small) is small

@@ -68,4 +68,4 @@ def check(graph: StagedGraph) -> None:
             assert got.dtype == np.float32
             np.testing.assert_allclose(got, expected, rtol=0, atol=0.01 * np.abs(expected).max())
     for cut in range(1, graph.num_stages + 1):
-        assert {spec.dtype for spec in halved.specs(cut)} == {"float16"}
+        assert {spec.dtype for spec in halved.get_specs(cut)} == {"float16"}

@@ -109,10 +109,10 @@ def test_answers_stay_near_those_of_fp32(forms: dict[str, StagedGraph], variant:
 def test_cuts_carry_the_variants_bytes(forms: dict[str, StagedGraph], variant: str) -> None:
     """Activations have the same shapes in all variants, with 4, 2 or 1 bytes per value."""
     graph = forms[variant]
-    assert graph.specs(0) == forms["fp32"].specs(0)
+    assert graph.get_specs(0) == forms["fp32"].get_specs(0)
     for cut in range(1, 7):
-        specs = graph.specs(cut)
-        assert [spec.shape for spec in specs] == [spec.shape for spec in forms["fp32"].specs(cut)]
+        specs = graph.get_specs(cut)
+        assert [spec.shape for spec in specs] == [spec.shape for spec in forms["fp32"].get_specs(cut)]
         assert {np.dtype(spec.dtype).itemsize for spec in specs} == {BYTES[variant]}
 
 

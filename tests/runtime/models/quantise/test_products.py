@@ -95,7 +95,7 @@ def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> N
 @pytest.mark.slow
 def test_files_shrink_and_no_cut_is_clamped_to_the_sample(fp32: StagedGraph, quantised: StagedGraph) -> None:
     for cut in range(1, fp32.num_stages + 1):
-        assert [spec.dtype for spec in quantised.specs(cut)] == [spec.dtype for spec in fp32.specs(cut)]
+        assert [spec.dtype for spec in quantised.get_specs(cut)] == [spec.dtype for spec in fp32.get_specs(cut)]
     weights = [sum(len(each.raw_data) for each in graph.model.graph.initializer) for graph in (fp32, quantised)]
     assert weights[1] < 0.4 * weights[0]
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status, Work
-from drlctl.runtime.node.device.hedging import backup_decisions, choose_backup, hedge_at_s
+from drlctl.runtime.node.device.hedging import choose_backup, choose_hedge_at_s, list_backup_decisions
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
@@ -60,7 +60,7 @@ def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None
     assert outcome.energy_joules == pytest.approx(sending_joules + 2.0 * (1.38 - HEDGE_AT_S))
     assert not sent(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])), "down")
     assert not device.requests
-    assert device.node.pipeline.usage.of("").num_requests == 0
+    assert device.node.pipeline.usage.get_usage("").num_requests == 0
 
 
 def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
@@ -106,8 +106,8 @@ def test_a_clients_own_decision_is_kept() -> None:
 
 
 def test_the_device_does_not_begin_before_the_answer_is_overdue() -> None:
-    assert hedge_at_s(0.2, 0.16, 1.0) == pytest.approx(0.5)
-    assert hedge_at_s(0.81, 0.16, 1.0) == math.inf
+    assert choose_hedge_at_s(0.2, 0.16, 1.0) == pytest.approx(0.5)
+    assert choose_hedge_at_s(0.81, 0.16, 1.0) == math.inf
 
 
 def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
@@ -115,7 +115,7 @@ def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
     full = replace(manifest.variants["fp32"], accuracy={"validation": (0.5, 0.9)})
     fast = replace(full, stage_reference_s=(0.004,) * 3, accuracy={"validation": (0.6, 0.8)})
     useless = replace(full, accuracy={"validation": (0.5, 0.85)})
-    backups = backup_decisions(replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless}))
+    backups = list_backup_decisions(replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless}))
     assert [(each.variant, each.exit) for each in backups] == [("fp32", 1), ("int8", 1)]
     assert [choose_backup([0.3, 0.1], wait_s, left_s) for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))] == [0, 1, 1]
 

@@ -73,9 +73,9 @@ def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_is_noticed_in_time(
     """It waits for two thirds of the spare time, and at most 3 s longer than usual.  It may hedge before that."""
     idle.handle(submit(1, 100.0, deadline_s=deadline_s))
     run(idle, 100.0, 100.0 + waits_s - 0.1, edge_answers=False)
-    assert len(idle.node.telemetry(100.0)) > 1
+    assert len(idle.node.collect_telemetry(100.0)) > 1
     run(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1, edge_answers=False)
-    assert len(idle.node.telemetry(100.0)) == 1
+    assert len(idle.node.collect_telemetry(100.0)) == 1
     assert idle.node.counters["decided_again"] + idle.node.counters["overdue"] == 1
 
 

@@ -35,7 +35,7 @@ def test_the_device_computes_what_the_edge_does_not_answer(status: Status | None
     outcome = outcome_in(device.handle(computed(run.request_id, 1.01, 1.05, [LOGITS])))
     assert (outcome.status, outcome.first_decision, outcome.decision) == ("ok", TO_EDGE, ON_DEVICE)
     assert outcome.breakdown.total_s() == pytest.approx(0.05)
-    assert device.node.pipeline.usage.of("").num_requests == 0
+    assert device.node.pipeline.usage.get_usage("").num_requests == 0
 
 
 @pytest.mark.parametrize(("given", "status", "at_s"), [(TO_EDGE, "overload", 1.01), (None, "bad_input", 1.01), (None, "overload", 1.19)])
@@ -86,7 +86,7 @@ def test_a_request_that_waited_too_long_for_the_device_is_decided_again(given: D
     out = device.handle(computed(run.request_id, 1.0, 1.18, [LOGITS]))
     out += answer(device, 2, "ok", 1.19)
     assert {outcome.request_id: outcome.status for outcome in sent(out, "down")} == {1: "ok", 2: status}
-    assert device.node.pipeline.usage.of("").num_requests == 0
+    assert device.node.pipeline.usage.get_usage("").num_requests == 0
 
 
 def test_an_idle_device_tries_a_refused_request_without_a_reserve() -> None:
@@ -138,14 +138,14 @@ def test_a_refused_request_is_sent_once_more_when_the_edge_runs_out_of_work(stat
     assert (work.request_id, work.budget_s) == (3, pytest.approx(0.015))
     outcome = outcome_in(answer(device, 3, status, 1.01))
     assert (outcome.status, outcome.breakdown.total_s()) == (status, pytest.approx(0.01))
-    assert device.node.pipeline.usage.of("").num_requests == 1
+    assert device.node.pipeline.usage.get_usage("").num_requests == 1
 
 
 def test_a_refusal_comes_before_the_deadline_if_the_edge_stays_busy() -> None:
     device, _ = make_device_in_a_burst()
     outcome = outcome_in(pass_time(device, 1.0, 1.03))
     assert (outcome.status, outcome.decision, outcome.latency_s) == ("overload", TO_EDGE, pytest.approx(0.018))
-    assert device.node.pipeline.usage.of("").num_requests == 2
+    assert device.node.pipeline.usage.get_usage("").num_requests == 2
 
 
 def test_a_refusal_comes_with_the_last_answer_if_the_edge_has_the_work_of_others() -> None:

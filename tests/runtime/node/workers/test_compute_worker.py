@@ -14,7 +14,7 @@ import pytest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import Leaving, local_id
+from drlctl.runtime.messages import Leaving, make_local_id
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
 from drlctl.runtime.transport.codecs.payload import pack, unpack
@@ -140,7 +140,7 @@ def test_a_bad_row_fails_alone(worker: ComputeWorker, digits_model: Path) -> Non
 
 def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, digits_model: Path) -> None:
     """On an emulated tier, a batch takes at least as long as its cost model says."""
-    alone_s = load_manifest(digits_model).reference_s("int8", 0, 1, None)
+    alone_s = load_manifest(digits_model).sum_reference_s("int8", 0, 1, None)
     done = worker.compute_batch(batch(digits_model, slowdown=50.0))
     assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (0.25 + 0.75 * 3)
 
@@ -161,9 +161,9 @@ def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threadin
     """One client's delayed messages can be dropped, and others keep their times and order."""
     line = DelayLine(woken.set)
     now_s = time.perf_counter()
-    first, second = (Send(target="up", message=Leaving(), request_id=request_id) for request_id in (-2, local_id(2, 1)))
+    first, second = (Send(target="up", message=Leaving(), request_id=request_id) for request_id in (-2, make_local_id(2, 1)))
     for wait_s in (0.0, 0.06, 0.09):
-        line.hold(Send(target="up", message=Leaving(), request_id=local_id(1, 1)), now_s + wait_s)
+        line.hold(Send(target="up", message=Leaving(), request_id=make_local_id(1, 1)), now_s + wait_s)
     line.hold(second, now_s + 0.1)
     line.hold(first, now_s + 0.05)
     line.drop(1)

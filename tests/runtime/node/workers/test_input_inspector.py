@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.inference.cache import Sketcher
-from drlctl.runtime.inference.thumbnails import thumbnail
+from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.node.workers.input_inspector import LOOP_BYTES, Inspector
 from drlctl.runtime.protocol.events import Inspect
@@ -45,7 +45,7 @@ def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
     assert requested.sketcher is not None
     assert seen.fingerprint.sketch == requested.sketcher.sketch([PICTURE])
     assert seen.thumbnail is not None
-    np.testing.assert_array_equal(seen.thumbnail, thumbnail(PICTURE, 4))
+    np.testing.assert_array_equal(seen.thumbnail, make_thumbnail(PICTURE, 4))
     assert seen.payload is requested.payload
     nothing = inspector.inspect(msgspec.structs.replace(requested, digest=False, sketcher=None, thumbnail_side=0))
     assert (nothing.fingerprint, nothing.thumbnail, nothing.error) == (None, None, "")

@@ -23,21 +23,21 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
     engines: dict[str, Engine] = {}
     done = threading.Semaphore(0)
     with closing(SpeedMeter(engines, done.release)) as meter:
-        assert meter.speeds(time.perf_counter(), may_repeat=False) == {}
+        assert meter.report_speeds(time.perf_counter(), may_repeat=False) == {}
         engines["digits"] = engine
-        meter.speeds(time.perf_counter(), may_repeat=False)
+        meter.report_speeds(time.perf_counter(), may_repeat=False)
         assert done.acquire(timeout=60)
-        assert [variant for variant, _ in meter.speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
+        assert [variant for variant, _ in meter.report_speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
 
         for _ in range(5):
             meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
         later_s = time.perf_counter() + LONGEST_PAUSE_S
-        assert round(meter.speeds(later_s, may_repeat=True)[version].slowdown) == 10_000
+        assert round(meter.report_speeds(later_s, may_repeat=True)[version].slowdown) == 10_000
         assert done.acquire(timeout=60)
-        assert meter.speeds(later_s, may_repeat=False)[version].slowdown < 5_000
+        assert meter.report_speeds(later_s, may_repeat=False)[version].slowdown < 5_000
 
         engines.clear()
-        assert meter.speeds(later_s, may_repeat=True) == {}
+        assert meter.report_speeds(later_s, may_repeat=True) == {}
 
 
 def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_model: Path) -> None:
@@ -48,9 +48,9 @@ def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_m
         for _ in range(2):
             meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
         later_s = time.perf_counter() + 1
-        assert round(meter.speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
+        assert round(meter.report_speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
         assert done.acquire(timeout=60)
-        assert meter.speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
+        assert meter.report_speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
 
 
 def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: 
     runs: list[object] = []
     with closing(SpeedMeter({"digits": engine}, done.release)) as meter:
         meter.measure_all()
-        first = meter.speeds(time.perf_counter(), may_repeat=False)
+        first = meter.report_speeds(time.perf_counter(), may_repeat=False)
 
         def run_beside_a_request(*arguments: object) -> None:
             runs.append(arguments)
@@ -68,15 +68,15 @@ def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: 
 
         run = Engine.run
         monkeypatch.setattr(Engine, "run", run_beside_a_request)
-        meter.speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
+        meter.report_speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
         assert done.acquire(timeout=60)
         assert len(runs) == 1
-        assert meter.speeds(time.perf_counter(), may_repeat=False) == first
+        assert meter.report_speeds(time.perf_counter(), may_repeat=False) == first
 
 
 def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path) -> None:
     engine = Engine(digits_model)
     with closing(SpeedMeter({"digits": engine}, lambda: None, emulated=25.0)) as meter:
         meter.measure_all()
-        assert meter.speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
-    assert not engine.providers(), "nothing was computed"
+        assert meter.report_speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
+    assert not engine.list_providers(), "nothing was computed"

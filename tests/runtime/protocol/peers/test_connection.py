@@ -20,7 +20,7 @@ def connection() -> Connection:
 
 def give(up: Connection, request_id: int, at_s: float) -> int:
     """Send work with a tensor, and return its size."""
-    return up.payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s).num_bytes
+    return up.send_payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s).num_bytes
 
 
 def probes(sends: list[Send]) -> list[Ping]:
@@ -32,7 +32,7 @@ def answer(up: Connection, sends: list[Send], at_s: float) -> None:
     """The pings among the messages are answered."""
     for message in (send.message for send in sends):
         assert isinstance(message, Ping)
-        up.heard(at_s)
+        up.note_message(at_s)
         up.on_pong(Pong(sequence=message.sequence, nodes=()), at_s)
 
 
@@ -100,7 +100,7 @@ def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = 
             continue
         at_s = 1.0 + at_ms / 1000
         if any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s)) and at_s <= 1.0 + answer_until_s:
-            up.heard(at_s)
+            up.note_message(at_s)
         if at_ms and not up.is_reachable:
             return at_s - 1.0
     return None
@@ -123,7 +123,7 @@ def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
             message, _ = from_frames(send.frames)
             pings += [message.sequence] if isinstance(message, Ping) else []
         while pings and not 2000 < at_ms < 4000:
-            up.heard(at_ms / 1000)
+            up.note_message(at_ms / 1000)
             up.on_pong(Pong(sequence=pings.pop(0), nodes=()), at_ms / 1000)
     assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost", "a node is reachable"]
     assert up.estimate.deviation_s < 0.01
@@ -138,24 +138,24 @@ def test_time_in_which_this_process_did_not_run_is_no_silence() -> None:
 def test_a_closed_connection_loses_the_node_at_once() -> None:
     """A new one is pinged at once."""
     up = connection()
-    up.heard(1.0)
+    up.note_message(1.0)
     up.tick(1.0)
-    up.changed(ConnectionChanged(source="up", change="closed", at_s=1.01))
+    up.note_change(ConnectionChanged(source="up", change="closed", at_s=1.01))
     assert not up.is_reachable
-    up.changed(ConnectionChanged(source="up", change="opened", at_s=1.02))
+    up.note_change(ConnectionChanged(source="up", change="opened", at_s=1.02))
     assert up.next_tick_at_s == 1.02
     assert len(up.tick(1.02)) == 1
-    up.changed(ConnectionChanged(source="up", change="moving", at_s=1.03))
+    up.note_change(ConnectionChanged(source="up", change="moving", at_s=1.03))
     assert not up.is_reachable, "only a message shows that the process above runs"
 
 
 def test_a_message_on_its_way_is_no_silence() -> None:
     """A slow link carries a large answer for longer than the timeout."""
     up = Connection(period_s=0.1, timeout_s=0.32)
-    up.heard(1.0)
+    up.note_message(1.0)
     for tenth in range(20):
         at_s = 1.0 + tenth / 10
-        up.changed(ConnectionChanged(source="up", change="moving", at_s=at_s))
+        up.note_change(ConnectionChanged(source="up", change="moving", at_s=at_s))
         up.tick(at_s)
         assert up.is_reachable
 
@@ -167,7 +167,7 @@ def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_p
     for request_id, at_s, duration_s in ((1, 0.0, 0.01), (2, 0.1, second_s)):
         give(up, request_id, at_s)
         up.on_ack(request_id, at_s + duration_s)
-    up.heard(0.6)
+    up.note_message(0.6)
     assert len(probes(up.tick(0.6))) == num_probes
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s
+from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from tests.runtime.queue_simulation import KEY, Arrival, run, simulate
@@ -20,7 +20,7 @@ SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 
 def affine(rows: int) -> float:
     """Time of a batch when a single job takes 1 s, of which 0.4 s are fixed."""
-    return affine_batch_s(1.0, 0.4, rows)
+    return estimate_batch_s(1.0, 0.4, rows)
 
 
 def make_queue(tenants: str = "ab", **batching: float) -> TenantQueue:

@@ -185,7 +185,7 @@ def states(fair: FairQueue, steps: list[tuple[str, float] | None]) -> Iterator[F
             if not fair.num_waiting:
                 fair.rest()
             fair.push(step[0], waiting(order, step[1]))
-        elif (name := fair.turn()) is not None:
+        elif (name := fair.choose_tenant()) is not None:
             fair.begin(name)
             fair.charge(name, fair.pop(name).expected_s)
         yield fair
@@ -229,9 +229,9 @@ def test_expected_wait_is_exact_when_nobody_else_comes(
         queue.finished()
     queue.start_next(at_s)
     name = data.draw(st.sampled_from("abc"), label="tenant")
-    offered_at_s, expected_s = at_s, queue.expected_wait_s(name, at_s)
+    offered_at_s, expected_s = at_s, queue.estimate_wait_s(name, at_s)
     queue.offer(run(1000), 1.0, 1e9, at_s=at_s, tenant=name)
-    running = max(0.0, queue.backlog_s(at_s) - sum(backlog.backlog_s for backlog in queue.backlogs()))
+    running = max(0.0, queue.backlog_s(at_s) - sum(backlog.backlog_s for backlog in queue.list_backlogs()))
     if running == 0.0 and queue.num_waiting == 1:
         assert expected_s == 0.0
         return
@@ -253,7 +253,7 @@ def test_expected_wait_counts_a_credit() -> None:
         queue.start_next(float(at_s))
     for number in (10, 11):
         queue.offer(run(number), 1.0, 1e9, at_s=5.5, tenant="b")
-    assert queue.expected_wait_s("c", 5.5) == 0.5 + 1.0
+    assert queue.estimate_wait_s("c", 5.5) == 0.5 + 1.0
 
 
 @pytest.mark.parametrize(("credit_s", "first"), [(0.0, 1), (0.5, 2)])

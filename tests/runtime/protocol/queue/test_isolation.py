@@ -12,7 +12,7 @@ import functools
 import numpy as np
 import pytest
 
-from drlctl.runtime.inference.batching import BatchingConfig, affine_batch_s
+from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from tests.runtime.queue_simulation import KEY, Arrival, Fate, busy_fraction, percentile_s, poisson, simulate
@@ -134,8 +134,8 @@ def test_batching_raises_throughput_within_its_bound() -> None:
     ]
 
     def through(batching: BatchingConfig) -> list[Fate]:
-        queue = TenantQueue(192, config, batching, lambda key, rows: affine_batch_s(QUIET_S, 0.4, rows))
-        return simulate(queue, arrivals, lambda rows: affine_batch_s(QUIET_S, 0.4, len(rows)))
+        queue = TenantQueue(192, config, batching, lambda key, rows: estimate_batch_s(QUIET_S, 0.4, rows))
+        return simulate(queue, arrivals, lambda rows: estimate_batch_s(QUIET_S, 0.4, len(rows)))
 
     alone, together = through(BatchingConfig()), through(BatchingConfig(max_batch=4, max_stretch_s=stretch_s))
     served = [sum(fate.ended_at_s < 20.0 for fate in fates) for fates in (alone, together)]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfig
-from drlctl.runtime.protocol.admission import longest_wait_s
+from drlctl.runtime.protocol.admission import compute_max_wait_s
 from drlctl.runtime.protocol.queue.tenant_queue import TenantBacklog, TenantQueue
 from tests.runtime.fifo_queue import FifoQueue
 from tests.runtime.queue_simulation import KEY, Arrival, Fate, run, simulate
@@ -60,7 +60,7 @@ def test_one_tenant_is_first_come_first_served(steps: list[tuple[object, ...]], 
             queue.clear_waiting()
         at_s += seconds if kind in ("start", "finish") else 0.0
         assert queue.num_waiting == plain.num_waiting
-        assert queue.backlog_s(at_s) == queue.expected_wait_s("", at_s) == plain.backlog_s(at_s)
+        assert queue.backlog_s(at_s) == queue.estimate_wait_s("", at_s) == plain.backlog_s(at_s)
         assert queue.next_start_at_s == math.inf
 
 
@@ -109,7 +109,7 @@ def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfi
     queue = TenantQueue(max_waiting, tenancy, batching, lambda key, rows: affine(rows))
     fates = simulate(queue, arrivals, lambda rows: affine(len(rows)))
     assert queue.num_waiting == 0
-    assert queue.backlogs() == tuple(TenantBacklog(tenant=name, num_waiting=0, backlog_s=0.0) for name in "abc")
+    assert queue.list_backlogs() == tuple(TenantBacklog(tenant=name, num_waiting=0, backlog_s=0.0) for name in "abc")
     for fate in fates:
         assert sum(ends(fate)) == 1
         assert (fate.refused == "unknown_tenant") == (fate.arrival.tenant == "stranger")
@@ -138,7 +138,7 @@ def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival]) -> Non
     free_at_s = 0.0
     for fate in fates:
         arrival = fate.arrival
-        in_time = max(0.0, free_at_s - arrival.at_s) <= longest_wait_s(arrival.left_s - arrival.seconds - arrival.remainder_s)
+        in_time = max(0.0, free_at_s - arrival.at_s) <= compute_max_wait_s(arrival.left_s - arrival.seconds - arrival.remainder_s)
         assert (fate.refused is None) == in_time
         if in_time:
             assert fate.started_at_s == max(free_at_s, arrival.at_s)

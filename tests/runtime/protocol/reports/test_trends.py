@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from drlctl.runtime.messages import NodeTelemetry, Pong, Trends
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.reports.trends import next_trends
+from drlctl.runtime.protocol.reports.trends import advance_trends
 
 
 def test_trends_by_hand() -> None:
     """The first requests have equal weights, and the first one's deadline is forgotten with the first real gap."""
     trends = Trends()
     for sample in ((9.0, 100.0, 0.1, 0.0), (1.0, 400.0, 0.2, 0.3), (4.0, 200.0, 0.6, 0.9)):
-        trends = next_trends(trends, *sample)
+        trends = advance_trends(trends, *sample)
     assert msgspec.structs.astuple(trends) == pytest.approx((3, 2.0, 2.0, 200.0, (0 + 200 / 600 + 0) / 3, 0.3, 0.4), rel=1e-3)
 
 
@@ -27,7 +27,7 @@ def test_a_burst_shows_in_the_recent_gap_first() -> None:
     """One gap that is 16 times shorter halves the recent mean, and hardly changes the long one."""
     trends = Trends()
     for gap_s in (*[16.0] * 50, 1.0):
-        trends = next_trends(trends, gap_s, 1.0, 0.0, 0.0)
+        trends = advance_trends(trends, gap_s, 1.0, 0.0, 0.0)
     assert (trends.recent_gap_s, trends.gap_s) == pytest.approx((8.0, 16 ** (31 / 32)), rel=1e-3)
 
 
@@ -36,15 +36,15 @@ def test_trends_of_any_reports_are_a_valid_message(samples: list[tuple[float, fl
     """Zeros and absurd values leave every field in its range."""
     trends = Trends()
     for sample in samples:
-        trends = next_trends(trends, *sample)
+        trends = advance_trends(trends, *sample)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(trends), type=Trends) == trends
 
 
 def test_an_absurd_report_is_forgotten() -> None:
     """One report of a broken edge has no effect a few hundred requests later."""
-    trends = next_trends(Trends(), 1.0, 1.0, 1e300, 1e300)
+    trends = advance_trends(Trends(), 1.0, 1.0, 1e300, 1e300)
     for _ in range(500):
-        trends = next_trends(trends, 1.0, 1.0, 0.0, 0.0)
+        trends = advance_trends(trends, 1.0, 1.0, 0.0, 0.0)
     assert math.hypot(trends.edge_backlog_s, trends.neighbours_load) < 1e-3
 
 
@@ -52,13 +52,13 @@ def test_the_latest_report_of_a_queue_counts() -> None:
     """An acknowledgement replaces the edge's queue and not the cloud's, until the next heartbeat."""
     up = Connection(period_s=1.0, timeout_s=10.0)
     pong = Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5), NodeTelemetry(tier="cloud", backlog_s=0.1)))
-    up.heard(1.0)
+    up.note_message(1.0)
     up.on_pong(pong, 1.0)
     up.on_ack(7, 1.5, (0.2, 3))
     up.on_ack(8, 1.6)
-    assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.telemetry(1.75)] == [(0.2, 3, 0.25), (0.1, 0, 0.75)]
+    assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.get_telemetry(1.75)] == [(0.2, 3, 0.25), (0.1, 0, 0.75)]
     up.on_pong(pong, 2.0)
-    assert up.telemetry(2.0) == pong.nodes
+    assert up.get_telemetry(2.0) == pong.nodes
 
 
 def test_each_device_learns_the_load_of_the_others() -> None:
@@ -68,6 +68,6 @@ def test_each_device_learns_the_load_of_the_others() -> None:
         down.is_node(peer, 0.0)
     for peer, work_s in ((b"a", 0.1), (b"b", 0.2), (b"client", 0.05)):
         down.count_work(peer, work_s, 0.0, 0.0)
-    assert [down.others_load(peer, 0.5, is_probe=False) for peer in (b"a", b"b")] == pytest.approx([0.5, 0.3])
-    assert down.others_load(b"a", 0.6, is_probe=True) == pytest.approx(0.5)
-    assert down.others_load(b"a", 1.0, is_probe=False) == 0.0
+    assert [down.measure_others_load(peer, 0.5, is_probe=False) for peer in (b"a", b"b")] == pytest.approx([0.5, 0.3])
+    assert down.measure_others_load(b"a", 0.6, is_probe=True) == pytest.approx(0.5)
+    assert down.measure_others_load(b"a", 1.0, is_probe=False) == 0.0

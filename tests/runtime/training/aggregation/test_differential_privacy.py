@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.messages import PrivacyConfig
-from drlctl.runtime.training.aggregation.differential_privacy import ORDERS, account, private_mean, renyi_epsilon
+from drlctl.runtime.training.aggregation.differential_privacy import ORDERS, account, compute_private_mean, renyi_epsilon
 from tests.runtime.training.updates import updates_of
 
 MNIST_FRACTION = 256 / 60_000
@@ -87,14 +87,14 @@ def test_the_ends_of_the_scale() -> None:
 def test_the_private_mean_without_noise_by_hand() -> None:
     """(3, 4) is clipped to (0.6, 0.8), (0, 0.5) is unchanged, and their sum is divided by 4 expected clients."""
     updates = updates_of(np.array([[3.0, 4.0], [0.0, 0.5]], np.float32))
-    mean = private_mean(updates, config_of(noise=0.0), 4.0, np.random.default_rng(0))
+    mean = compute_private_mean(updates, config_of(noise=0.0), 4.0, np.random.default_rng(0))
     np.testing.assert_allclose(mean, [0.15, 1.3 / 4], rtol=1e-6)
 
 
 def test_the_noise_has_the_promised_size() -> None:
     """z C / num_expected, over 20000 coordinates, within five standard errors."""
     updates = updates_of(np.zeros((1, 20_000), np.float32))
-    mean = private_mean(updates, config_of(noise=2.0, max_norm=3.0), 10.0, np.random.default_rng(0))
+    mean = compute_private_mean(updates, config_of(noise=2.0, max_norm=3.0), 10.0, np.random.default_rng(0))
     assert float(mean.std()) == pytest.approx(0.6, rel=5 / math.sqrt(2 * 20_000))
     assert abs(float(mean.mean())) < 5 * 0.6 / math.sqrt(20_000)
 
@@ -103,7 +103,7 @@ def test_one_client_moves_the_mean_by_at_most_its_bound() -> None:
     """The sensitivity, measured with the same noise."""
     rows = np.random.default_rng(1).normal(size=(5, 8)).astype(np.float32)
     rows[4] *= 1e6
-    with_, without = (private_mean(updates_of(part), config_of(), 5.0, np.random.default_rng(2)) for part in (rows, rows[:4]))
+    with_, without = (compute_private_mean(updates_of(part), config_of(), 5.0, np.random.default_rng(2)) for part in (rows, rows[:4]))
     assert np.linalg.norm(with_ - without) <= 1.0 / 5.0 + 1e-6
 
 
@@ -117,4 +117,4 @@ def test_impossible_promises_are_refused() -> None:
     with pytest.raises(InvalidInput):
         renyi_epsilon(1.0, 0.5, 1)
     with pytest.raises(InvalidInput):
-        private_mean(updates_of(np.zeros((1, 1), np.float32)), config_of(), 0.0, np.random.default_rng(0))
+        compute_private_mean(updates_of(np.zeros((1, 1), np.float32)), config_of(), 0.0, np.random.default_rng(0))

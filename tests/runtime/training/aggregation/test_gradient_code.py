@@ -10,8 +10,8 @@ import torch
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, NetworkSpec, StragglerSpec, TauSpec, UpdateHeader
-from drlctl.runtime.models.learn.train import objective
-from drlctl.runtime.training.aggregation.gradient_code import decode, encoding
+from drlctl.runtime.models.learn.train import compute_loss
+from drlctl.runtime.training.aggregation.gradient_code import decode, make_encoding
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.network import make_job_network
@@ -29,7 +29,7 @@ SIZES = [(2, 1), (3, 1), (4, 1), (4, 2), (4, 3), (5, 2), (8, 1)]
 @pytest.mark.parametrize(("num_clients", "tolerated"), SIZES)
 def test_every_choice_of_missing_clients_gives_the_sum(num_clients: int, tolerated: int) -> None:
     """Each client holds s + 1 parts, and the sum is exact to 1e-6 whoever is missing."""
-    factors = encoding(num_clients, tolerated)
+    factors = make_encoding(num_clients, tolerated)
     assert (np.count_nonzero(factors, axis=1) == tolerated + 1).all()
     parts = np.random.default_rng(0).standard_normal((num_clients, 50))
     sent = (factors @ parts).astype(np.float32)
@@ -41,7 +41,7 @@ def test_every_choice_of_missing_clients_gives_the_sum(num_clients: int, tolerat
 def test_too_few_answers_are_refused() -> None:
     """Without n - s answers the sum is unknown."""
     with pytest.raises(InvalidInput, match=r"clients \[0, 1\] of 4 do not give the sum"):
-        decode([update("a", np.zeros(1, np.float32))] * 2, (0, 1), encoding(4, 1))
+        decode([update("a", np.zeros(1, np.float32))] * 2, (0, 1), make_encoding(4, 1))
 
 
 @pytest.mark.slow
@@ -84,8 +84,8 @@ def whole_gradient(job: FitJob) -> np.ndarray:
     parts = [data.part(client) for client in range(job.data.num_clients)]
     inputs = torch.tensor(np.concatenate([part.array[:, 0] for part in parts]))
     network.train()
-    torch.autograd.backward(objective(network, inputs, torch.tensor(np.concatenate([part.labels for part in parts]))))
-    return flat.gradient_vector(network)
+    torch.autograd.backward(compute_loss(network, inputs, torch.tensor(np.concatenate([part.labels for part in parts]))))
+    return flat.read_gradients(network)
 
 
 def trainer(job: FitJob, client: int) -> ClientTrainer | ServerTrainer:

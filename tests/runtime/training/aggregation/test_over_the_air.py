@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, UpdateHeader
-from drlctl.runtime.training.aggregation.over_the_air import fade, receive, upload_cost
-from drlctl.runtime.training.aggregation.rules import ordered, weighted_mean
+from drlctl.runtime.training.aggregation.over_the_air import compute_upload_cost, fade, receive
+from drlctl.runtime.training.aggregation.rules import sort_updates, weighted_mean
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate
@@ -29,7 +29,7 @@ def error(snr_db: float) -> float:
     """Mean squared distance from the mean of the clients that sent, for the same channels."""
     updates = make_updates()
     _, sends = fade(len(updates), np.random.default_rng(1))
-    expected = weighted_mean([update for update, is_sent in zip(ordered(updates), sends, strict=True) if is_sent])
+    expected = weighted_mean([update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent])
     total, cost = receive(updates, AirSpec(snr_db=snr_db), np.random.default_rng(1), SIZE)
     assert cost.num_silent == (~sends).sum()
     return float(np.square(total.delta - expected).mean())
@@ -51,7 +51,7 @@ def test_running_statistics_have_no_noise() -> None:
 
 def test_the_time_of_a_round_does_not_grow_with_the_clients() -> None:
     """Over the air it stays the same; ordinary uploads take turns."""
-    few, many = (upload_cost(AirSpec(), SIZE, np.ones(count), np.ones(count, bool)) for count in (2, 20))
+    few, many = (compute_upload_cost(AirSpec(), SIZE, np.ones(count), np.ones(count, bool)) for count in (2, 20))
     assert few.upload_s == many.upload_s == SIZE / 2e6
     assert many.ordinary_s == pytest.approx(10 * few.ordinary_s)
 

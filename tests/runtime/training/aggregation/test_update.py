@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import UpdateHeader
-from drlctl.runtime.training.aggregation.update import credible_examples, find_defect
+from drlctl.runtime.training.aggregation.update import cap_claimed_examples, find_defect
 
 
 def test_defects_are_told_apart() -> None:
@@ -39,8 +39,8 @@ def test_headers_survive_the_wire_and_refuse_nonsense() -> None:
 )
 def test_the_weight_of_a_client_is_limited(claims: tuple[int, ...], credible: tuple[int, ...]) -> None:
     """Whatever number of examples it claims.  The weights of others do not change."""
-    assert tuple(credible_examples(dict(enumerate(map(int, claims))), 3).values()) == credible  # type: ignore[arg-type]
+    assert tuple(cap_claimed_examples(dict(enumerate(map(int, claims))), 3).values()) == credible  # type: ignore[arg-type]
 
 
 def test_without_a_limit_every_claim_counts() -> None:
-    assert credible_examples({"a": 1, "b": 1000}, 0) == {"a": 1, "b": 1000}
+    assert cap_claimed_examples({"a": 1, "b": 1000}, 0) == {"a": 1, "b": 1000}

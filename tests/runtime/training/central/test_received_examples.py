@@ -34,10 +34,10 @@ def test_whatever_the_order_there_is_no_gap_and_nothing_twice(offered: list[tupl
     received, num_bytes = empty(), 0
     for first, size in offered:
         num_bytes += received.add("a", first, 10, segment(first, min(10, first + size)))
-    held = received.held("a").num
+    held = received.count_held("a").num
     assert num_bytes == held * (4 + 8)
     if held:
-        np.testing.assert_array_equal(received.joined(("a",)).images, IMAGES[:held])
+        np.testing.assert_array_equal(received.join_examples(("a",)).images, IMAGES[:held])
 
 
 @pytest.mark.parametrize("client", ["a", "../a", "..", "."])
@@ -47,13 +47,13 @@ def test_a_restart_finds_the_examples_again(tmp_path: Path, client: str) -> None
     received = empty(folder)
     for first, stop in [(0, 4), (4, 8), (8, 10)]:
         received.add(client, first, 10, segment(first, stop))
-    assert empty(folder).all_held() == {client: Held(num=10, total=10)}
+    assert empty(folder).count_all_held() == {client: Held(num=10, total=10)}
     assert [path.name for path in tmp_path.iterdir()] == ["job"]
     (torn,) = folder.glob("*/4.*")
     torn.write_bytes(torn.read_bytes()[:-5])
     again = empty(folder)
-    assert again.held(client) == Held(num=4, total=10)
-    np.testing.assert_array_equal(again.joined((client,)).labels, LABELS[:4])
+    assert again.count_held(client) == Held(num=4, total=10)
+    np.testing.assert_array_equal(again.join_examples((client,)).labels, LABELS[:4])
 
 
 def test_another_number_of_examples_is_another_client(tmp_path: Path) -> None:
@@ -61,8 +61,8 @@ def test_another_number_of_examples_is_another_client(tmp_path: Path) -> None:
     received = empty(tmp_path)
     received.add("a", 0, 10, segment(0, 4))
     received.add("a", 0, 6, segment(0, 2))
-    assert received.held("a") == Held(num=2, total=6)
-    assert empty(tmp_path).held("a") == Held(num=2, total=6)
+    assert received.count_held("a") == Held(num=2, total=6)
+    assert empty(tmp_path).count_held("a") == Held(num=2, total=6)
 
 
 @pytest.mark.parametrize(

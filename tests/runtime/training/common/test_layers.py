@@ -13,7 +13,7 @@ from drlctl.runtime.messages import LocalSpec
 from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.layers import freeze_lowest_layers, layer_names
+from drlctl.runtime.training.common.layers import freeze_lowest_layers, list_layer_names
 from drlctl.runtime.training.common.local import LocalTrainer
 
 
@@ -45,9 +45,9 @@ def test_the_base_is_reused_and_never_moves() -> None:
 
 def test_layers_are_counted_from_below_through_wrappers_and_lists() -> None:
     """For a plain network, a wrapped one, and one with exits. Modules without parameters are not layers."""
-    assert layer_names(network(2, seed=1)) == ("0", "1")
-    assert layer_names(compact_cnn(width=0.25)) == ("network.0", "network.1", "network.2", "network.5")
+    assert list_layer_names(network(2, seed=1)) == ("0", "1")
+    assert list_layer_names(compact_cnn(width=0.25)) == ("network.0", "network.1", "network.2", "network.5")
     staged = digits_cnn(stages=[[[2, 1]], [[3, 1]]], exits=[[1, 0], [2, 0]])
-    assert layer_names(staged) == ("network.stages.0", "network.stages.1", "network.heads.0", "network.heads.1")
+    assert list_layer_names(staged) == ("network.stages.0", "network.stages.1", "network.heads.0", "network.heads.1")
     with pytest.raises(InvalidModel, match="leave nothing to train"):
         freeze_lowest_layers(network(2, seed=1), 2)

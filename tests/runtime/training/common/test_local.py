@@ -13,7 +13,7 @@ from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig, InvalidTenso
 from drlctl.runtime.messages import LocalSpec
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
-from drlctl.runtime.training.common.minibatches import minibatch
+from drlctl.runtime.training.common.minibatches import draw_minibatch
 from drlctl.runtime.training.common.tasks import GRADIENT, STEP
 
 
@@ -59,7 +59,7 @@ def test_one_client_aggregating_each_step_is_ordinary_sgd() -> None:
     optimiser = torch.optim.SGD(reference.parameters(), lr=0.1, momentum=0.9)
     for step in range(20):
         weights = weights + trainer.run(weights, 1).update
-        index = torch.from_numpy(minibatch(50, 8, 5, step))
+        index = torch.from_numpy(draw_minibatch(50, 8, 5, step))
         loss = functional.cross_entropy(reference(torch.tensor(examples.images[:, 0])[index]), torch.tensor(examples.labels)[index])
         optimiser.zero_grad()
         torch.autograd.backward(loss)
@@ -106,7 +106,7 @@ def test_statistics_by_hand() -> None:
         loss = functional.cross_entropy(network(torch.tensor(examples.images[:, 0])), torch.tensor(examples.labels))
         torch.autograd.backward(loss)
         losses.append(loss.item())
-        gradients.append(flat.gradient_vector(network).copy())
+        gradients.append(flat.read_gradients(network).copy())
     distance = np.linalg.norm(own - start)
     assert statistics is not None
     assert statistics.rho == pytest.approx(abs(losses[0] - losses[1]) / distance, rel=1e-3)
@@ -163,7 +163,7 @@ def test_the_vector_holds_running_statistics_and_no_counts() -> None:
     """40 + 16 + 27 parameters, 8 means and 8 variances. A negative variance is read back as 0."""
     network = small_network()
     vector = flat.to_vector(network)
-    assert vector.size == flat.num_elements(network) == flat.num_trainable(network) + 16 == 99
+    assert vector.size == flat.count_elements(network) == flat.count_trainable(network) + 16 == 99
     vector[-1] = -0.5
     flat.from_vector(network, vector)
     assert flat.to_vector(network)[-1] == 0
@@ -172,10 +172,10 @@ def test_the_vector_holds_running_statistics_and_no_counts() -> None:
 
 def test_minibatches_cover_an_epoch_once() -> None:
     """Each epoch has its own order. Small clients use all examples in every step."""
-    epochs = [np.concatenate([minibatch(12, 4, 0, step) for step in range(start, start + 3)]) for start in (0, 3)]
+    epochs = [np.concatenate([draw_minibatch(12, 4, 0, step) for step in range(start, start + 3)]) for start in (0, 3)]
     assert all(sorted(epoch) == list(range(12)) for epoch in epochs)
     assert list(epochs[0]) != list(epochs[1])
-    assert sorted(minibatch(3, 8, 0, 17)) == [0, 1, 2]
+    assert sorted(draw_minibatch(3, 8, 0, 17)) == [0, 1, 2]
 
 
 def test_what_is_not_of_this_model_is_refused() -> None:

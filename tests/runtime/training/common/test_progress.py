@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import DataSpec, FitJob, RoundRecord, TauSpec
-from drlctl.runtime.training.common.progress import ServerProgress, fitting_records
+from drlctl.runtime.training.common.progress import ServerProgress, take_fitting_records
 from drlctl.runtime.training.role_assignment import NAMES_BYTES, assign_roles
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import check_sizes, seal
@@ -62,11 +62,11 @@ def test_with_something_to_keep_it_is_done_once_that_is_on_disk() -> None:
     """Also if saving fails, which is reported. Saving earlier rounds does not end the job."""
     progress = begun(job(rounds=2))
     progress.add(record(1), then_saved=True)
-    progress.saved()
+    progress.note_saved()
     assert (progress.phase, progress.is_over) == ("training", False)
     progress.add(record(2), then_saved=True)
     assert (progress.phase, progress.is_over) == ("training", True)
-    progress.saved("disk full")
+    progress.note_saved("disk full")
     assert (progress.phase, progress.message) == ("done", "not saved: disk full")
 
 
@@ -84,16 +84,16 @@ def test_failures_count_in_a_row() -> None:
 
 def test_time_between_two_starts_is_left_out() -> None:
     """Two rounds took 4 s. One second after a restart at 100 s, the job has taken 5 s."""
-    assert ServerProgress(job(), (record(1), record(2)), 100.0).lasted_s(101.0) == 5.0
+    assert ServerProgress(job(), (record(1), record(2)), 100.0).compute_elapsed_s(101.0) == 5.0
 
 
 def test_a_tau_is_decided_only_where_the_job_listens_and_never_above_its_bound() -> None:
     """Without a request, the last tau is kept."""
     for rule, expected in (("decided", 50), ("fixed", 3)):
         progress = ServerProgress(job(tau=TauSpec(rule=rule, tau=3, max_tau=50)), (), 0.0)
-        assert progress.decided_tau(otherwise=3) == 3
+        assert progress.choose_tau(otherwise=3) == 3
         progress.request_tau(70)
-        assert progress.decided_tau(otherwise=3) == expected
+        assert progress.choose_tau(otherwise=3) == expected
 
 
 def test_evaluations_are_every_so_many_rounds_and_at_the_end() -> None:
@@ -125,8 +125,8 @@ def test_reports_fit_into_a_header_and_together_tell_of_every_round(num_clients:
 
 def test_the_first_record_goes_in_any_case() -> None:
     """Otherwise a session would request it forever."""
-    assert fitting_records((record(1), record(2)), 0) == (record(1),)
-    assert fitting_records((), 10) == ()
+    assert take_fitting_records((record(1), record(2)), 0) == (record(1),)
+    assert take_fitting_records((), 10) == ()
 
 
 def test_more_names_than_a_message_holds_are_refused() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from drlctl.runtime.models.learn.train import seeded
-from drlctl.runtime.training.common.minibatches import step_randomness, step_seed
+from drlctl.runtime.models.learn.train import use_seed
+from drlctl.runtime.training.common.minibatches import derive_step_seed, seed_step_randomness
 
 
 @pytest.mark.parametrize(("seed", "step"), [(0, 0), (0, 1), (7, 123456), (2**31, 5)])
@@ -16,10 +16,10 @@ def test_numbers_are_those_of_a_seeded_torch(seed: int, step: int) -> None:
     def draw() -> list[torch.Tensor]:
         return [torch.nn.functional.dropout(torch.ones(50)), torch.randn(9), torch.randperm(20)]
 
-    with step_randomness(seed, step):
+    with seed_step_randomness(seed, step):
         drawn = draw()
         assert torch.get_num_threads() == 1
-    with seeded(step_seed(seed, step)):
+    with use_seed(derive_step_seed(seed, step)):
         assert all(torch.equal(one, other) for one, other in zip(drawn, draw(), strict=True))
 
 
@@ -34,7 +34,7 @@ def test_the_callers_generator_goes_on_where_it_was() -> None:
     threads, expected = torch.get_num_threads(), (torch.rand(4), torch.rand(4))
     torch.manual_seed(3)
     first = torch.rand(4)
-    with pytest.raises(ZeroDivisionError), step_randomness(1, 2):
+    with pytest.raises(ZeroDivisionError), seed_step_randomness(1, 2):
         draw_and_fail()
     assert torch.equal(torch.stack([first, torch.rand(4)]), torch.stack(expected))
     assert torch.get_num_threads() == threads

@@ -68,7 +68,15 @@ def test_dgc_of_density_one_is_momentum_sgd_without_its_memory() -> None:
 def test_warm_up_sends_less_and_less() -> None:
     """The density falls from 25 % to 0.1 %, and the size of the frames with it."""
     compressor = DeepGradientCompression().for_rounds(180)
-    assert [compressor.stage(number).density for number in (0, 1, 2, 4, 6, 8, 10**6)] == [0.25, 0.25, 0.0625, 0.015625, 0.004, 0.001, 0.001]
+    assert [compressor.get_stage(number).density for number in (0, 1, 2, 4, 6, 8, 10**6)] == [
+        0.25,
+        0.25,
+        0.0625,
+        0.015625,
+        0.004,
+        0.001,
+        0.001,
+    ]
     state, rng, sizes = compressor.start(100_000), np.random.default_rng(0), []
     for _ in range(10):
         compressed, state = compressor.compress(rng.normal(size=100_000).astype(np.float32), state, rng)
@@ -83,7 +91,7 @@ def test_the_warm_up_is_a_share_of_the_job(num_rounds: int, stage: int) -> None:
     for name in ("dgc", "dgc+qsgd8"):
         compressor = find_compressor(name, num_rounds)
         assert isinstance(compressor, DeepGradientCompression)
-        densities = [compressor.stage(number).density for number in range(4 * stage + 1)]
+        densities = [compressor.get_stage(number).density for number in range(4 * stage + 1)]
         assert densities == [share for share in WARM_UP_DENSITIES for _ in range(stage)] + [FINAL_DENSITY]
 
 

@@ -46,7 +46,7 @@ def test_topk_contracts(vector: np.ndarray, density: float) -> None:
     """||C(v) - v||^2 <= (1 - k/n) ||v||^2, and kept values are exact."""
     operator, exact = LargestK(density), vector.astype(np.float64)
     read = compressed_once(operator, vector)
-    share = 1 - operator.num_kept(vector.size) / vector.size
+    share = 1 - operator.count_kept(vector.size) / vector.size
     assert np.sum((read - exact) ** 2) <= share * np.sum(exact**2) * (1 + 1e-9)
     assert ((read == vector) | (read == 0)).all()
 

@@ -14,9 +14,9 @@ from torch.utils.data import Subset
 
 from drlctl.runtime.errors import InvalidDataset, NotAllowed
 from drlctl.runtime.messages import DataSpec, FitJob, ModelFacts, TensorSpec
-from drlctl.runtime.training.access import TrainingAccess, access_for
+from drlctl.runtime.training.access import TrainingAccess, make_access
 from drlctl.runtime.training.data.allowed import AllowedDataset
-from drlctl.runtime.training.data.labelled import describe_left_out, job_labels, read_labelled
+from drlctl.runtime.training.data.labelled import describe_left_out, map_job_labels, read_labelled
 
 CLASSES = ("cat", "dog", "fox")
 SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
@@ -127,9 +127,9 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_number_is_an_index_only_if_no_class_is_called_by_one() -> None:
-    assert job_labels(["2", "cat"], CLASSES, "here").tolist() == [2, 0]
+    assert map_job_labels(["2", "cat"], CLASSES, "here").tolist() == [2, 0]
     with pytest.raises(InvalidDataset, match="lacks: '1'"):
-        job_labels(["1"], ("3", "7"), "here")
+        map_job_labels(["1"], ("3", "7"), "here")
 
 
 def test_only_the_operator_can_name_a_dataset() -> None:
@@ -140,6 +140,6 @@ def test_only_the_operator_can_name_a_dataset() -> None:
     assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
     hostile = FitJob(model="m", data=own(code))
     with pytest.raises(NotAllowed, match="no data set named"):
-        access_for([hostile]).resolve(hostile)
+        make_access([hostile]).resolve(hostile)
     with pytest.raises(InvalidDataset, match="no data set"):
         read_labelled(hostile.data, PICTURES)

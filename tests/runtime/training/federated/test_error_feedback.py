@@ -16,7 +16,7 @@ from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, CancelLocal, Decode, Decoded, LocalDone, LocalSteps
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, codec_seed
+from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, derive_codec_seed
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from tests.runtime.training.facts import make_prepare
 from tests.runtime.training.wires import make_job
@@ -141,4 +141,4 @@ def test_edges_draw_their_own_indices() -> None:
         make_prepare(job=given, role="aggregator" if client < 0 else "client", node=name, client=client, slowdown=1.0)
         for name, client in (("edge-0", -1), ("edge-1", -1), ("device-0", 0), ("device-1", 1))
     ]
-    assert len({codec_seed(each) for each in prepared}) == 4
+    assert len({derive_codec_seed(each) for each in prepared}) == 4

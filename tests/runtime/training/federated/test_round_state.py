@@ -21,7 +21,7 @@ def open_round(quorum: int = 2) -> RoundState:
 
 def num_accepted(state: RoundState) -> int:
     """Number of accepted updates."""
-    return 3 - len(state.stragglers())
+    return 3 - len(state.list_stragglers())
 
 
 def test_the_last_client_closes_the_round() -> None:
@@ -30,7 +30,7 @@ def test_the_last_client_closes_the_round() -> None:
     for client in "abc":
         assert state.phase == "open"
         assert state.offer(update_of([1, 2], client, round_=5), 1.0) is None
-    assert (state.phase, state.stragglers()) == ("closed", ())
+    assert (state.phase, state.list_stragglers()) == ("closed", ())
     assert [update.header.client for update in state.take()] == ["a", "b", "c"]
 
 
@@ -52,7 +52,7 @@ def test_the_deadline_closes_a_round_with_quorum_and_fails_one_without() -> None
             state.offer(update_of([1, 2], client, round_=5), 9.99)
         assert state.poll(9.999) == "open"
         assert state.poll(10.0) == phase
-        assert state.stragglers() == tuple("abc"[num_heard:])
+        assert state.list_stragglers() == tuple("abc"[num_heard:])
     with pytest.raises(InvalidInput, match="round 5 is failed"):
         state.take()
 
@@ -95,7 +95,7 @@ def test_a_lost_client_is_not_waited_for() -> None:
     assert state.offer(update_of([1, 2], "c", round_=5), 2.0) == "late"
     state.offer(update_of([1, 2], "a", round_=5), 3.0)
     state.offer(update_of([1, 2], "b", round_=5), 3.0)
-    assert (state.phase, state.stragglers()) == ("closed", ("c",))
+    assert (state.phase, state.list_stragglers()) == ("closed", ("c",))
     hopeless = open_round()
     for client in "abc":
         hopeless.give_up_on(client, 1.0)

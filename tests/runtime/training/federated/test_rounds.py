@@ -30,7 +30,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.differential_privacy import account
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.common.checkpoint import resumed
+from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
@@ -376,7 +376,7 @@ def test_a_state_of_another_network_is_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidCheckpoint, match="cannot resume the job"):
         Aggregation(given, 3).restore(tmp_path / "cloud")
     with pytest.raises(InvalidCheckpoint, match="wrong_shape"):
-        resumed(Prepared(job="j", num_parameters=3), tmp_path / "cloud")
+        resume_prepared(Prepared(job="j", num_parameters=3), tmp_path / "cloud")
 
 
 def test_a_tau_is_taken_from_whoever_decides() -> None:

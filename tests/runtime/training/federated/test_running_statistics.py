@@ -62,7 +62,7 @@ def test_a_network_with_batch_normalisation_learns_under_every_server_optimiser(
     state = aggregator.start(weights.size)
     for _ in range(10):
         updates = updates_of(np.stack([client.run(weights, 10).update for client in clients]))
-        weights, state = aggregator.aggregate(weights, updates, state, flat.num_trainable(evaluated))
+        weights, state = aggregator.aggregate(weights, updates, state, flat.count_trainable(evaluated))
     flat.from_vector(evaluated, weights)
     assert evaluate_network(evaluated, splits["test"])[0] > 0.9
 
@@ -70,15 +70,15 @@ def test_a_network_with_batch_normalisation_learns_under_every_server_optimiser(
 def test_the_vector_has_weights_and_running_statistics() -> None:
     """The count of batches is not in the vector."""
     network = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
-    assert (flat.num_trainable(network), flat.to_vector(network).size) == (15, 21)
+    assert (flat.count_trainable(network), flat.to_vector(network).size) == (15, 21)
 
 
 def test_everything_inside_a_frozen_module_is_left_out() -> None:
     """Also a normalisation layer without parameters."""
     network = nn.Sequential(nn.Sequential(nn.Linear(2, 3), nn.Sequential(nn.BatchNorm1d(3, affine=False))), nn.Linear(3, 1))
-    assert flat.num_elements(network) == 9 + 6 + 4
+    assert flat.count_elements(network) == 9 + 6 + 4
     network[0].requires_grad_(False)
-    assert flat.num_elements(network) == 4
+    assert flat.count_elements(network) == 4
 
 
 def exchange(compressor: str) -> UpdateCodec:
@@ -160,7 +160,7 @@ def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     start = observer.prepared.weights
     assert start is not None
     other = start.copy()
-    other[flat.num_trainable(make_job_network(job)) :] += 1.0
+    other[flat.count_trainable(make_job_network(job)) :] += 1.0
     states = tuple(GossipState(weight=0.5, vector=vector) for vector in (start, other))
     assert observer.assess(Assess(job="j", states=states)).consensus_distance == 0.0
 

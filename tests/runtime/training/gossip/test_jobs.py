@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import FitJob, Gossip, LocalSpec, Message, PeerState, Round
-from drlctl.runtime.transport.frames import num_bytes, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
 
 
@@ -109,7 +109,7 @@ def test_all_that_carries_weights_is_counted_on_each_link(root: str) -> None:
     def count(source: str, target: str, frames: list[bytes | memoryview]) -> float:
         if isinstance(unseal([bytes(frame) for frame in frames])[0], Gossip | Round):
             link = "wan" if "cloud" in (source, target) else "uplink"
-            crossed[f"{'up' if world.upstreams[source] == target else 'down'} {link}"] += num_bytes(frames)
+            crossed[f"{'up' if world.upstreams[source] == target else 'down'} {link}"] += count_frame_bytes(frames)
         return LINK_S
 
     world.link_s = count

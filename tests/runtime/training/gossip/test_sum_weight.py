@@ -11,13 +11,13 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.gossip.sum_weight import (
     GossipState,
     can_send,
-    consensus_distance,
-    random_peer,
+    compute_consensus,
+    compute_consensus_distance,
+    pick_random_peer,
+    pick_ring_peer,
     receive,
-    ring_peer,
     send_half,
     start_gossip,
-    weighted_consensus,
 )
 
 NUM_NODES = 4
@@ -45,32 +45,32 @@ def test_one_exchange_by_hand() -> None:
 def test_mass_is_conserved_and_distance_never_grows(events: list[tuple[int, int, bool]], seed: int) -> None:
     """For any order of messages, including those in transit."""
     nodes, under_way = starting_nodes(seed), list[tuple[int, GossipState]]()
-    before, distance = weighted_consensus(nodes), consensus_distance(nodes)
+    before, distance = compute_consensus(nodes), compute_consensus_distance(nodes)
     for node, pick, sends in events:
         if sends or not under_way:
             nodes[node], message = send_half(nodes[node])
-            under_way.append((random_peer(node, NUM_NODES, np.random.default_rng(pick)), message))
+            under_way.append((pick_random_peer(node, NUM_NODES, np.random.default_rng(pick)), message))
         else:
             target, message = under_way.pop(pick % len(under_way))
             nodes[target] = receive(nodes[target], message)
         everything = nodes + [message for _, message in under_way]
         assert sum(state.weight for state in everything) == pytest.approx(1.0, abs=1e-12)
-        np.testing.assert_allclose(weighted_consensus(everything), before, atol=1e-5)
-        assert consensus_distance(everything) <= distance + 1e-5
-        distance = consensus_distance(everything)
+        np.testing.assert_allclose(compute_consensus(everything), before, atol=1e-5)
+        assert compute_consensus_distance(everything) <= distance + 1e-5
+        distance = compute_consensus_distance(everything)
 
 
 @pytest.mark.parametrize("topology", ["ring", "random"])
 def test_nodes_agree_in_the_end(topology: str) -> None:
     """After fifty rounds, the distance is a thousandth of the initial one, and all nodes are at the mean."""
     nodes, rng = starting_nodes(), np.random.default_rng(1)
-    mean, distance = np.mean([node.vector for node in nodes], axis=0), consensus_distance(nodes)
+    mean, distance = np.mean([node.vector for node in nodes], axis=0), compute_consensus_distance(nodes)
     for _ in range(50):
         for node in range(NUM_NODES):
-            peer = ring_peer(node, NUM_NODES) if topology == "ring" else random_peer(node, NUM_NODES, rng)
+            peer = pick_ring_peer(node, NUM_NODES) if topology == "ring" else pick_random_peer(node, NUM_NODES, rng)
             nodes[node], message = send_half(nodes[node])
             nodes[peer] = receive(nodes[peer], message)
-    assert consensus_distance(nodes) < distance / 1000
+    assert compute_consensus_distance(nodes) < distance / 1000
     for node in nodes:
         np.testing.assert_allclose(node.vector, mean, atol=1e-2)
 
@@ -87,8 +87,8 @@ def test_a_message_taken_back_changes_nothing() -> None:
 def test_peers_are_others_and_all_of_them() -> None:
     """A node never selects itself, and the ring is closed."""
     rng = np.random.default_rng(0)
-    assert {random_peer(1, 4, rng) for _ in range(200)} == {0, 2, 3}
-    assert [ring_peer(node, 3) for node in range(3)] == [1, 2, 0]
+    assert {pick_random_peer(1, 4, rng) for _ in range(200)} == {0, 2, 3}
+    assert [pick_ring_peer(node, 3) for node in range(3)] == [1, 2, 0]
 
 
 def test_bad_messages_never_mix() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, PowerLaw
-from drlctl.runtime.training.profile.convergence_fit import fit, predict, relative_errors
+from drlctl.runtime.training.profile.convergence_fit import compute_relative_errors, fit, predict
 from drlctl.runtime.training.profile.recording import Recording
 from tests.runtime.training.updates import record_of
 
@@ -31,7 +31,7 @@ def modelled_run(taus: Sequence[int]) -> Recording:
 
 
 def last_loss(taus: Sequence[int]) -> float:
-    return modelled_run(taus).losses()[-1]
+    return modelled_run(taus).list_losses()[-1]
 
 
 def test_one_round_by_hand() -> None:
@@ -62,7 +62,7 @@ def test_impossible_models_are_refused(change: dict[str, float]) -> None:
 def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
     """The loss, the drift and the estimates for adaptive tau."""
     fitted = fit([modelled_run([2] * 30 + [80] * 6), modelled_run([40] * 6 + [5] * 30)])
-    assert relative_errors(fitted, [modelled_run([15] * 30)]).max() < 0.03
+    assert compute_relative_errors(fitted, [modelled_run([15] * 30)]).max() < 0.03
     for law, known in zip((fitted.drift_odds, *fitted.surface), (MODEL.drift_odds, *MODEL.surface), strict=True):
         assert law.at(15, 0.5) == pytest.approx(known.at(15, 0.5), rel=0.05)
 
@@ -71,7 +71,7 @@ def test_predictions_are_the_rounds_one_by_one() -> None:
     """Also for several runs of different lengths."""
     runs = [modelled_run([1] * 3), modelled_run([9, 2] * 6)]
     for run, losses in zip(runs, predict(MODEL, runs), strict=True):
-        np.testing.assert_allclose(losses, run.losses())
+        np.testing.assert_allclose(losses, run.list_losses())
 
 
 def test_too_little_or_diverged_runs_are_not_fitted() -> None:
@@ -90,7 +90,7 @@ def test_real_federated_runs_are_followed_at_taus_that_were_not_fitted() -> None
 
     fitted = fit([record_run([2] * 15 + [40] * 3), record_run([20] * 3 + [5] * 12)])
     for taus in ([10] * 10, [30, 30, 15, 15, 3, 3, 3]):
-        assert relative_errors(fitted, [record_run(taus)]).max() < 0.1
+        assert compute_relative_errors(fitted, [record_run(taus)]).max() < 0.1
 
 
 def test_a_round_that_was_not_evaluated_is_no_recording() -> None:

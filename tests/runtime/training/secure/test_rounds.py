@@ -26,7 +26,7 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.protocol.events import Instruction
-from drlctl.runtime.training.secure.masker import LARGEST, secure_config
+from drlctl.runtime.training.secure.masker import LARGEST, make_secure_config
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import FROZEN, World, examples, flat_world, job
 
@@ -68,7 +68,7 @@ def test_masked_rounds_are_fedavg_to_the_fixed_points_precision() -> None:
     report = world.report()
     assert report.phase == "done"
     expected = fedavg_by_hand(3, 1, 4)
-    step = 2.0 ** -secure_config(4, 3, 3).fraction_bits
+    step = 2.0 ** -make_secure_config(4, 3, 3).fraction_bits
     np.testing.assert_allclose([weights for _, weights in world.trajectory], expected, atol=10 * step, rtol=2e-7)
     plain = flat_world(msgspec.structs.replace(masked_job(), secure_aggregation=False))
     plain.start()
@@ -97,7 +97,7 @@ def test_the_root_never_holds_a_plain_update() -> None:
     plain = {(number, name): update for number, name, update in world.updates}
     read = [decoded.update for decoded in world.nodes["cloud"].read if decoded.update is not None]
     assert len(read) == 4 * 150
-    code = secure_config(4, 3, 3).fixed_point()
+    code = make_secure_config(4, 3, 3).make_fixed_point()
     bits = []
     for update in read:
         own = code.quantise(plain[update.header.round, update.header.client])
@@ -240,4 +240,4 @@ def test_masks_and_a_base_go_together() -> None:
 @pytest.mark.parametrize("num_clients", [3, 8, 500])
 def test_the_fixed_point_has_room_for_all_clients(num_clients: int) -> None:
     """No value below `LARGEST` is clipped."""
-    assert secure_config(num_clients, num_clients // 2 + 1, 1).fixed_point().bound() >= LARGEST * 0.999
+    assert make_secure_config(num_clients, num_clients // 2 + 1, 1).make_fixed_point().get_bound() >= LARGEST * 0.999

@@ -40,7 +40,7 @@ def test_one_behind_the_other_is_the_network(network: nn.Module, cut: int, input
     front, back = split_model(network, cut)
     for whole, halves in zip(outputs(network, inputs), outputs(back, *outputs(front, inputs)), strict=True):
         torch.testing.assert_close(halves, whole, rtol=0, atol=0)
-    assert flat.num_elements(front) + flat.num_elements(back) == flat.num_elements(network)
+    assert flat.count_elements(front) + flat.count_elements(back) == flat.count_elements(network)
     flat.from_vector(front, flat.to_vector(front) + np.float32(1))
     flat.from_vector(back, flat.to_vector(back) + np.float32(1))
     assert {id(p) for half in (front, back) for p in half.parameters()} == {id(p) for p in network.parameters()}

@@ -14,7 +14,7 @@ from drlctl.runtime.errors import InvalidDecision, InvalidModel, InvalidTensor
 from drlctl.runtime.messages import LocalSpec
 from drlctl.runtime.training.common.optimiser import Optimiser
 from drlctl.runtime.training.split.model import split_model
-from drlctl.runtime.training.split.party import Party, Tensors, loss_and_gradient
+from drlctl.runtime.training.split.party import Party, Tensors, compute_loss_and_gradient
 
 RNG = np.random.default_rng(0)
 INPUTS = RNG.normal(size=(6, 1, 8, 8)).astype(np.float32)
@@ -60,7 +60,7 @@ def take_step(parties: list[Party]) -> float:
     values: Tensors = (INPUTS,)
     for party in parties:
         values = party.forward(values)
-    loss, gradients = loss_and_gradient(values, LABELS)
+    loss, gradients = compute_loss_and_gradient(values, LABELS)
     for party in reversed(parties):
         gradients = party.backward(gradients)
     return loss
@@ -96,7 +96,7 @@ def test_several_tensors_may_cross_a_cut() -> None:
     values: tuple[np.ndarray, ...] = (inputs,)
     for party in parties:
         values = party.forward(values)
-    _, gradients = loss_and_gradient(values, LABELS[:5])
+    _, gradients = compute_loss_and_gradient(values, LABELS[:5])
     for party in reversed(parties):
         gradients = party.backward(gradients)
     assert leaf.grad is not None
@@ -121,7 +121,7 @@ def test_what_does_not_fit_is_refused() -> None:
     with pytest.raises(InvalidModel):
         split_model(nn.Linear(1, 1), 1)
     with pytest.raises(InvalidTensor):
-        loss_and_gradient((np.zeros((2, 3), np.float32),), np.array([0, 3]))
+        compute_loss_and_gradient((np.zeros((2, 3), np.float32),), np.array([0, 3]))
 
 
 def party_of(module: nn.Module) -> Party:

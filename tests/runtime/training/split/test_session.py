@@ -39,7 +39,7 @@ def test_a_round_from_its_start_to_its_end() -> None:
     measured = {"compute_s": 0.25, "dwell_s": 2.5, "transfer_s": 0.125, "joules": 3.0}
     assert session.react(leg(2, "part", metrics=measured), 4.0, 50) == "compute"
     session.advance(done(2, "part", "update"), 4.5)
-    assert session.metrics(5.0) == {
+    assert session.collect_metrics(5.0) == {
         "loss": 1.5,
         "compute_s": 4 * 0.25 + 0.25,
         "transfer_s": (4.0 - 1.0 - 2.5) + 0.125,
@@ -81,7 +81,7 @@ def test_labels_that_stay_take_two_more_legs() -> None:
     assert session.react(leg(0, "logit_gradients", loss=0.75), 2.2, 0) == "compute"
     session.advance(done(0, "logit_gradients", "gradients"), 2.3)
     assert session.due == (1, "activations")
-    assert session.metrics(3.0)["loss"] == 0.75
+    assert session.collect_metrics(3.0)["loss"] == 0.75
 
 
 def test_results_of_an_earlier_attempt_are_not_taken() -> None:

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates, gap, objective
-from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauState, affordable_steps, round_report
+from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates, compute_gap, compute_objective
+from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauState, count_affordable_steps, make_round_report
 
 SURFACE = LossSurface(lipschitz=2.0, smoothness=4.0, divergence=1.0)
 
@@ -36,16 +36,16 @@ def test_smoothness_has_a_floor() -> None:
 
 def test_gap_by_hand() -> None:
     """For eta beta = 0.4: h(2) = (1.96 - 1) / 4 - 0.2 = 0.04 and h(1) = 0. h grows with t, and overflow gives infinity."""
-    assert gap(SURFACE, 0.1, 1) == pytest.approx(0.0, abs=1e-15)
-    assert gap(SURFACE, 0.1, 2) == pytest.approx(0.04)
-    gaps = [gap(SURFACE, 0.1, t) for t in range(1, 30)]
+    assert compute_gap(SURFACE, 0.1, 1) == pytest.approx(0.0, abs=1e-15)
+    assert compute_gap(SURFACE, 0.1, 2) == pytest.approx(0.04)
+    gaps = [compute_gap(SURFACE, 0.1, t) for t in range(1, 30)]
     assert gaps == sorted(gaps)
-    assert gap(SURFACE, 1e6, 10_000) == math.inf
+    assert compute_gap(SURFACE, 1e6, 10_000) == math.inf
 
 
 def test_objective_by_hand() -> None:
     """T = 10, phi = 0.5, eta = 0.1, rho h = 0.08, t = 2: root = sqrt(1 + 4 100 0.5 0.1 0.04) = sqrt(1.8)."""
-    value = objective(SURFACE, learning_rate=0.1, phi=0.5, total_steps=10.0, num_steps=2)
+    value = compute_objective(SURFACE, learning_rate=0.1, phi=0.5, total_steps=10.0, num_steps=2)
     assert value == pytest.approx((1 + math.sqrt(1.8)) / 1.0 + 0.08)
 
 
@@ -84,7 +84,8 @@ def test_more_divergence_never_means_rarer_aggregation() -> None:
     """tau falls as the clients' gradients diverge."""
     controller = AdaptiveTau(learning_rate=0.01, budget=15.0)
     taus = [
-        controller.best_tau(LossSurface(lipschitz=1.0, smoothness=2.0, divergence=d), report_of(), 10) for d in (0.0, 0.1, 1.0, 10.0, 100.0)
+        controller.find_best_tau(LossSurface(lipschitz=1.0, smoothness=2.0, divergence=d), report_of(), 10)
+        for d in (0.0, 0.1, 1.0, 10.0, 100.0)
     ]
     assert taus == sorted(taus, reverse=True)
     assert taus[0] > taus[-1]
@@ -110,8 +111,8 @@ def test_the_last_round_is_shortened_to_the_budget() -> None:
 def test_what_a_surface_takes_is_no_step_s() -> None:
     """Five gradients of 2 s and 3 s of other costs count as five steps of 2 s, or as four and an aggregation of 5 s."""
     surface = LossSurface(lipschitz=1.0, smoothness=1.0, divergence=1.0)
-    assert round_report(5, 10.0, 3.0, None) == RoundReport(step_cost=2.0, aggregation_cost=3.0, spent=13.0)
-    assert round_report(4, 10.0, 3.0, surface) == RoundReport(step_cost=2.0, aggregation_cost=5.0, spent=13.0, surface=surface)
+    assert make_round_report(5, 10.0, 3.0, None) == RoundReport(step_cost=2.0, aggregation_cost=3.0, spent=13.0)
+    assert make_round_report(4, 10.0, 3.0, surface) == RoundReport(step_cost=2.0, aggregation_cost=5.0, spent=13.0, surface=surface)
 
 
 def test_fixed_tau_stays_until_its_budget_ends() -> None:
@@ -127,8 +128,8 @@ def test_fixed_tau_stays_until_its_budget_ends() -> None:
 
 def test_affordable_steps_at_the_edges() -> None:
     """Free steps are unlimited, unless the aggregation alone exceeds the budget."""
-    assert affordable_steps(10.0, 3.0, 1.0) == 3
-    assert affordable_steps(0.5, 3.0, 1.0) == -1
-    assert affordable_steps(1.0, 0.0, 1.0) is None
-    assert affordable_steps(0.5, 0.0, 1.0) == -1
-    assert affordable_steps(math.inf, 1.0, 1.0) is None
+    assert count_affordable_steps(10.0, 3.0, 1.0) == 3
+    assert count_affordable_steps(0.5, 3.0, 1.0) == -1
+    assert count_affordable_steps(1.0, 0.0, 1.0) is None
+    assert count_affordable_steps(0.5, 0.0, 1.0) == -1
+    assert count_affordable_steps(math.inf, 1.0, 1.0) is None

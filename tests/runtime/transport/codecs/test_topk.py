@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.transport.codecs.raw import Sparse
-from drlctl.runtime.transport.codecs.topk import TopKCodec, largest
+from drlctl.runtime.transport.codecs.topk import TopKCodec, select_largest
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from drlctl.runtime.transport.codecs.topk import TopKCodec, largest
 )
 def test_the_largest_by_hand(values: list[float], k: int, kept: list[int]) -> None:
     """Elements are ranked by magnitude, ties keep the first ones, and zeros are never kept."""
-    assert np.flatnonzero(largest(np.array(values, np.float32), k)).tolist() == kept
+    assert np.flatnonzero(select_largest(np.array(values, np.float32), k)).tolist() == kept
 
 
 def test_the_frame_is_values_then_indices() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, MalformedMessage, RoundFailed
 from drlctl.runtime.training.secure.masking.client import SecureClient, SecureConfig, expand
-from drlctl.runtime.training.secure.masking.key_agreement import agree, public_key, seal, unseal
+from drlctl.runtime.training.secure.masking.key_agreement import agree, derive_public_key, seal, unseal
 from drlctl.runtime.training.secure.masking.server import remove_masks
 
 CONFIG = SecureConfig(num_clients=5, threshold=3, num_parameters=6)
@@ -26,7 +26,7 @@ class Play:
     def __init__(self, without_shares: Collection[int] = (), without_vector: Collection[int] = (), seed: int = 0) -> None:
         rng = np.random.default_rng(seed)
         self.clients = {n: SecureClient(CONFIG, n, rng.bytes) for n in sorted(ALL)}
-        self.keys = {n: client.public_keys() for n, client in self.clients.items()}
+        self.keys = {n: client.get_public_keys() for n, client in self.clients.items()}
         self.sealed = {n: client.share_keys(self.keys) for n, client in self.clients.items() if n not in without_shares}
         self.masked = {n: self.clients[n].mask(VECTORS[n], self.inbox(n)) for n in self.sealed if n not in without_vector}
 
@@ -42,7 +42,7 @@ class Play:
 
 def quantised_sum(survivors: Collection[int]) -> np.ndarray:
     """The exact expected sum."""
-    code = CONFIG.fixed_point()
+    code = CONFIG.make_fixed_point()
     return np.sum([np.rint(VECTORS[n] * 2**code.fraction_bits) for n in survivors], axis=0) / 2**code.fraction_bits
 
 
@@ -75,7 +75,7 @@ def test_a_masked_vector_looks_uniform_and_differs_each_round() -> None:
     def masked(seed: int) -> np.ndarray:
         rng = np.random.default_rng(seed)
         one, two = (SecureClient(config, n, rng.bytes) for n in (1, 2))
-        keys = {1: one.public_keys(), 2: two.public_keys()}
+        keys = {1: one.get_public_keys(), 2: two.get_public_keys()}
         one.share_keys(keys)
         return one.mask(np.zeros(5000), {2: two.share_keys(keys)[1]})
 
@@ -146,8 +146,8 @@ def test_a_threshold_that_two_groups_could_reach_is_refused(threshold: int) -> N
 def test_both_sides_agree_on_one_key_per_purpose() -> None:
     """Public keys of small order are refused, because they would make the shared key predictable."""
     alice, bob = bytes(range(1, 33)), bytes(range(32))
-    assert agree(alice, public_key(bob), b"mask") == agree(bob, public_key(alice), b"mask")
-    assert agree(alice, public_key(bob), b"mask") != agree(alice, public_key(bob), b"seal")
+    assert agree(alice, derive_public_key(bob), b"mask") == agree(bob, derive_public_key(alice), b"mask")
+    assert agree(alice, derive_public_key(bob), b"mask") != agree(alice, derive_public_key(bob), b"seal")
     with pytest.raises(MalformedMessage, match="public key"):
         agree(alice, bytes(32), b"mask")
 
