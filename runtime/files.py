@@ -295,10 +295,8 @@ def _swap_in_two_steps(staging: Path, path: Path) -> None:
     aside = Path(tempfile.mkdtemp(dir=path.parent, prefix=f".{path.name}.old."))
     try:
         os.rename(path, aside / path.name)
-        try:
-            os.rename(staging, path)
-        except OSError:
-            os.rename(aside / path.name, path)
-            raise
+        os.rename(staging, path)
     finally:
+        if not path.exists():
+            os.rename(aside / path.name, path)
         shutil.rmtree(aside, ignore_errors=True)

@@ -130,7 +130,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
     from drlctl.runtime.errors import InvalidConfig
 
     scenario = load_scenario(name_or_path)
-    if as_settings(architecture="split")[0] in settings and not scenario.fit.cut:
+    if {"fit.architecture=split", *as_settings(architecture="split")} & set(settings) and not scenario.fit.cut:
         first_cut = ["fit.cut=1"]
     else:
         first_cut = []
@@ -209,4 +209,4 @@ def _list_keys(settings: Sequence[str]) -> list[str]:
 
 def _spell_options(names: Collection[str]) -> list[str]:
     irregular = {"scenario": "SCENARIO", "settings": "--set"}
-    return [irregular.get(name, f"--{name}") for name in sorted(names)]
+    return [irregular.get(name, f"--{name}".replace("_", "-")) for name in sorted(names)]

@@ -219,9 +219,9 @@ def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
 def _read_given_token(request: Request) -> bytes:
     """The bearer token, or the password for which a browser has asked its user; empty without one."""
     scheme, _, value = request.headers.get("authorization", "").partition(" ")
-    if scheme != "Basic":
-        if scheme == "Bearer":
-            return value.encode()
+    if scheme.lower() == "bearer":
+        return value.encode()
+    if scheme.lower() != "basic":
         return b""
     try:
         return base64.b64decode(value).partition(b":")[2]

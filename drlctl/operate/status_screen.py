@@ -206,7 +206,7 @@ def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     if num_failed:
         lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
     if num_answered:
-        lines.append(f"latency: half within {_format_quantile(numbers, 0.5)}, 95% within {_format_quantile(numbers, 0.95)}")
+        lines.append(f"latency: half {_format_quantile(numbers, 0.5)}, 95% {_format_quantile(numbers, 0.95)}")
     return lines
 
 
@@ -214,8 +214,8 @@ def _format_quantile(numbers: Sequence[int], share: float) -> str:
     """The bound of the histogram's buckets below which this share of the latencies lies."""
     index = next(index for index, total in enumerate(itertools.accumulate(numbers)) if total >= share * sum(numbers))
     if index < len(LATENCY_BOUNDS_S):
-        return _format_time(LATENCY_BOUNDS_S[index])
-    return f"more than {_format_time(LATENCY_BOUNDS_S[-1])}"
+        return f"within {_format_time(LATENCY_BOUNDS_S[index])}"
+    return f"not within {_format_time(LATENCY_BOUNDS_S[-1])}"
 
 
 def _tabulate_decisions(decisions: Sequence[DecisionCount]) -> Grid:

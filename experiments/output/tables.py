@@ -21,6 +21,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "cost_ci95": ("low", "high"),
     "cuts": ("device", "edge"),
     "memory_bytes": TIERS,
+    "seeds": (),
 }
 """Field that holds several values -> the names of these values in the column titles."""
 OTHER_PLACES: dict[int, tuple[str, ...]] = {3: TIERS, 2: ("uplink", "wan")}

@@ -50,6 +50,23 @@ def test_an_old_folder_is_replaced_by_exactly_the_new_files(tmp_path: Path, monk
     assert [entry.name for entry in tmp_path.iterdir()] == ["bundle"]
 
 
+def test_ctrl_c_between_two_renames_keeps_the_old_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "bundle"
+    replace_directory(path, {"a": b"old"})
+    rename = os.rename
+
+    def interrupt(source: Path, target: Path) -> None:
+        rename(source, target)
+        if source == path:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(files, "_RENAME_EXCHANGE", 1 << 20)
+    monkeypatch.setattr(os, "rename", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        replace_directory(path, {"a": b"new"})
+    assert _content(path) == {"a": b"old"}
+
+
 def test_files_are_for_their_owner(tmp_path: Path) -> None:
     """No other user can read or replace them, whatever the umask."""
     before = os.umask(0)

@@ -118,7 +118,7 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
     """The model before and after a variant is added, with measured memory.
 
-    Raises InvalidModel if the network's code has changed its answers since the model was built, and like `with_variant` and `build_spec`.
+    Raises InvalidModel if the network's code has changed its answers since the model was built, and like `add_variant` and `build_spec`.
     """
     spec = add_variant(find_spec(name), variant, flops_share, new_name)
     check_name(spec.name)
@@ -130,12 +130,11 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     if measure_deviation(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
         shutil.rmtree(folder)
         raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; add or build it again first")
-    register(spec, folder=folder)
-    before = report(earlier, measure_memory=True)
     after = report(folder, measure_memory=True)
     if variant not in after.variants:
         raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
-    return before, after
+    register(spec, folder=folder)
+    return report(earlier, measure_memory=True), after
 
 
 def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:

@@ -102,10 +102,11 @@ def downsample(maps: np.ndarray) -> np.ndarray:
     """Shrink maps [N, C, H, W] to sides of at most THUMBNAIL by averaging square blocks.  Other tensors stay as they are."""
     if maps.ndim != 4 or (block := math.ceil(max(maps.shape[2:]) / THUMBNAIL)) < 2:
         return maps
-    height, width = (side // block for side in maps.shape[2:])
-    cropped = maps[:, :, : height * block, : width * block]
-    means: np.ndarray = cropped.reshape(*maps.shape[:2], height, block, width, block).mean(axis=(3, 5), dtype=np.float32)
-    return means
+    rows, columns = (block if side >= block else 1 for side in maps.shape[2:])  # else a short axis would vanish, with all values
+    height = maps.shape[2] // rows
+    width = maps.shape[3] // columns
+    cropped = maps[:, :, : height * rows, : width * columns]
+    return cropped.reshape(*maps.shape[:2], height, rows, width, columns).mean(axis=(3, 5), dtype=np.float32)
 
 
 def _measure_leakage(pictures: np.ndarray, victims: list[np.ndarray]) -> float:

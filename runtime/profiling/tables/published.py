@@ -42,7 +42,7 @@ def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasure
     columns = {"tier": "{tier}", "block": "{block_index}", "seconds": "{latency_s}", "bytes": "{output_bytes}", "model": "{model}"}
     if config.tiers:
         columns["tier"] = "{machine}"
-    input_bytes = config.input_bytes or 3 * 4 * _SCISSION_SIDES.get(config.model, 224) ** 2
+    input_bytes = config.input_bytes or 3 * 4 * _SCISSION_SIDES.get(config.model or rows[0].fill("{model}"), 224) ** 2
     return read_own_form(rows, replace(config, columns=columns, first_block=0, input_bytes=input_bytes))
 
 

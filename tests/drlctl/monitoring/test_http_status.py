@@ -86,7 +86,7 @@ def test_a_lost_token_is_replaced_and_opens_no_page(tmp_path: Path, content: byt
     with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())) as pages:
         for token, code in (("", b"401"), ("ab", b"401"), ((tmp_path / "http.token").read_text(), b"200")):
             with connect(pages, tmp_path / "http.crt") as connection:
-                connection.sendall(make_request("/status", f"Authorization: Bearer {token}"))
+                connection.sendall(make_request("/status", f"Authorization: bearer {token}"))
                 assert connection.recv(100).split()[1] == code
 
 

@@ -55,6 +55,7 @@ def test_split_jobs_have_defaults() -> None:
     """They hold only if nothing else is given."""
     split = as_settings(architecture="split")
     assert load_job_scenario("calm", split).fit.cut == 1
+    assert load_job_scenario("calm", ["fit.architecture=split"]).fit.cut == 1
     assert load_job_scenario("calm", [*split, "fit.cut=2"]).fit.cut == 2
 
 

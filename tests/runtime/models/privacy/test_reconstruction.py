@@ -121,5 +121,6 @@ def test_large_maps_are_averaged_in_blocks() -> None:
     thumbnail = downsample(photograph)
     assert thumbnail.shape == (2, 3, 43, 43)
     assert thumbnail[1, 2, 5, 7] == pytest.approx(photograph[1, 2, 15:18, 21:24].mean())
+    assert downsample(np.ones((1, 224, 224, 3))).shape == (1, 224, 56, 3)
     for small in (photograph[:, :, :64, :64], photograph[:, 0, 0]):
         assert downsample(small) is small
