@@ -488,7 +488,7 @@ def _convert_errors(name: str) -> Iterator[None]:
         if isinstance(exc, UnidentifiedImageError):
             reason = f"expected one of the formats {', '.join(FORMATS)}"
         else:
-            reason = exc
+            reason = str(exc)
         raise InvalidPicture(f"{name} is not a picture that can be read: {reason}") from exc
 
 

@@ -171,7 +171,7 @@ def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tupl
     if shares is None:
         return ()
     if manifest.answer == LABELS:
-        count = np.count_nonzero(shares >= MIN_LABEL_PROBABILITY)
+        count = int(np.count_nonzero(shares >= MIN_LABEL_PROBABILITY))
     else:
         count = NUM_CLASSES
     return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])

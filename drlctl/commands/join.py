@@ -151,6 +151,7 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
 
     kept = FirstBoot() if given.token else read_first_boot(folder)
     token = given.token or kept.token
+    known: Machine | None
     if token:
         known = join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller)
     else:

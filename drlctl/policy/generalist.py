@@ -63,9 +63,9 @@ def build_general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
     every = build_all_decisions(profile, scenario)
     if scenario.allowance.watched_share:
-        allowances = (Allowance(0.0), scenario.allowance)
+        allowances = [Allowance(0.0), scenario.allowance]
     else:
-        allowances = ()
+        allowances = []
     subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]
     return build_general_catalogue(every, subsets)
 

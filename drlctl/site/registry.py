@@ -143,9 +143,9 @@ class Registry:
         if isinstance(message, DeviceReport):
             claimed = "device"
         else:
-            claimed = getattr(message, "tier", None)
+            claimed = getattr(message, "tier", "")
         tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
-        if claimed in (None, tier):
+        if claimed in ("", tier):
             return ""
         return f"{sender.name} has joined as {tier}, not as {claimed}"
 

@@ -74,7 +74,7 @@ def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tie
     if taken:
         counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
     else:
-        counts = np.zeros(num_exits)
+        counts = np.zeros(num_exits, np.int64)
     inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
     return VariantInfo(
         cuts=tuple((inputs if profile.is_input(cut) else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),

@@ -67,10 +67,9 @@ class Annotator:
         if not 0 <= outcome.request_id < len(requests.arrival_s):
             raise SystemFailure(f"got an outcome for request {outcome.request_id}, but the episode has {len(requests.arrival_s)} requests")
         choice = episode.choices.get(outcome.request_id)
-        if outcome.decision is not None:
-            decision = outcome.decision
-        else:
-            decision = choice.decision if choice is not None else None
+        decision = outcome.decision
+        if decision is None and choice is not None:
+            decision = choice.decision
         terms = compute_cost_terms(self._scenario.objective, outcome)
         if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
             terms[TRAINING_TERM] = price_job(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)

@@ -135,7 +135,7 @@ def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     if topology.devices:
         names = topology.list_names("device")[:num_devices]
     else:
-        names = [make_node_name("device", index) for index in range(num_devices)]
+        names = tuple(make_node_name("device", index) for index in range(num_devices))
     for index, name in enumerate(names):
         home, *others = topology.list_servers(name, index)
         configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))

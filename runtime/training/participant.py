@@ -215,7 +215,7 @@ class Participant:
 
     def _mark_if_busy(self, carrier: Carrier) -> Carrier:
         """Mark a Join as busy while weights are in transit, so that it does not request them again."""
-        if isinstance(carrier.message, Join) and self._collect_parts.is_busy:
+        if isinstance(carrier.message, Join) and self._parts.is_busy:
             return replace(carrier, message=replace(carrier.message, is_busy=True))
         return carrier
 

@@ -156,7 +156,7 @@ class Answers:
         for exit_path, (decision, exit) in enumerate(zip((decisions[index] for index in owners), exits.tolist(), strict=True)):
             lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
             if lossless:
-                key = (decision.variant, exit)
+                key: tuple[object, ...] = (decision.variant, exit)
             else:
                 key = (decision.variant, exit, decision.codec, decision.cuts)
             if key not in kinds:

@@ -65,7 +65,7 @@ def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, len
         if own.dtype == "text" or (own.shape is None and own.name not in given):
             raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
         if len(own.shape or ()) == 4:
-            assumed = (1, 3, PICTURE_SIDE, PICTURE_SIDE)
+            assumed: tuple[int, ...] = (1, 3, PICTURE_SIDE, PICTURE_SIDE)
         else:
             assumed = (1, *[length] * len(own.shape or ()))
         shape = given.get(

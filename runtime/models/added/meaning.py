@@ -211,9 +211,9 @@ def _find_layout_by_shape(seen: TrialRun, size: Size) -> str | None:
 
 def _make_reading(settings: Settings, outputs: Sequence[int]) -> Reading:
     if settings.answer == BOXES:
-        names = ("boxes", "min_confidence", "max_overlap")
+        names = ["boxes", "min_confidence", "max_overlap"]
     else:
-        names = ("scores",)
+        names = ["scores"]
     try:
         return msgspec.convert({"outputs": outputs} | {name: getattr(settings, name) for name in names}, Reading)
     except msgspec.ValidationError as exc:

@@ -153,7 +153,7 @@ def _test_lossy_choices(
     if tested is None:
         seen = take_calibration_inputs(splits["train"])
     else:
-        seen = splits["train"].list_inputs()
+        seen = [*splits["train"].list_inputs()]
     if len(manifest.exit_ends) > 1:
         seen += splits["validation"].list_inputs()
     if spec.is_untouched and tested is None:

@@ -29,9 +29,7 @@ class BackupClient(FederatedClient):
         """Send the update, and begin the next copy."""
         if self._round is not None:
             out = super().on_done(result, at_s)
-            if self._round is None:
-                return [*out, *self._copy_next()]
-            return out
+            return [*out, *self._copy_next()] if self._round is None else out
         if not isinstance(result, LocalDone) or self._steps is None or result.round != self._steps.round or result.header is None:
             return []
         owner = self._clients[(self._clients.index(self._name) + self._steps.copy) % len(self._clients)]

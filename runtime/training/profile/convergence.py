@@ -123,10 +123,7 @@ class ModelledRuns:
         self._useful_steps[runs], self._excess[runs] = state
         self.loss[runs] = model.predict_loss(*state)
         odds = model.drift_odds.at(taus, before)
-        if compare:
-            estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True)
-        else:
-            estimates = ()
+        estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True) if compare else ()
         return RoundResults(
             odds / (1 + odds), [LossSurface(lipschitz=rho, smoothness=beta, divergence=delta) for rho, beta, delta in estimates]
         )

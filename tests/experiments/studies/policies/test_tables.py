@@ -40,6 +40,7 @@ def test_a_run_has_flat_tables(tmp_path: Path) -> None:
 def test_nested_values_get_columns_of_their_own() -> None:
     """Names are joined by dots, missing values are empty, and lists without names for their values are left out."""
     rows = [{"a": {"cuts": [1, 2]}, "seeds": [1, 2, 3, 4]}, {"a": None, "text": 'x, "y"'}]
+    assert as_csv([{"seeds": (1, 2, 3), "cost": 1}]) == "cost\n1\n"
     assert as_csv(rows) == 'a.cuts.device,a.cuts.edge,text\n1,2,\n,,"x, ""y"""\n'
 
 
