@@ -113,9 +113,12 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 def test_the_readme_and_each_next_line(reader: Reader) -> None:
     """Both sites serve the reader's own model."""
     reader.follow(ROOT / "README.md")
-    for command in NEXT.findall("".join(reader.outputs.values()).replace("infer FILE", "infer photo.jpg")):
+    commands = NEXT.findall("".join(reader.outputs.values()))
+    assert commands
+    for command in commands:
         if command not in reader.outputs:
             reader.run(command)
+    reader.run("drlctl infer photo.jpg")  # `drlctl up` prints this next command only on a terminal
     answers = [output for command, output in reader.outputs.items() if "photo.jpg" in command]
     assert [re.search(r"answer\W+(\w+)", output)[1] for output in answers] == ["green", "green"]
 
