@@ -5,7 +5,7 @@
 All systems get the same requests over HTTP, the same quotas of processor time, and the same links, which the kernel shapes.
 It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp.  A system takes about seven minutes for a seed.
 WORK/runs keeps each run with all its requests, and a later call plays only those that are missing.
-docs/evaluate/results.md describes the situations and the systems.
+situations.py and systems.py define the rows and the columns, and docs/evaluate/results.md has the results.
 """
 
 from __future__ import annotations

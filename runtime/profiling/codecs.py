@@ -39,9 +39,11 @@ def profile_codecs(
     `examples`: split -> its examples.
     `losses`: codec -> share of the right answers that it makes wrong.
     Lossy codecs that are not in `losses` are tested on every example, at every cut.
+
+    In a cascade of several models, each cut sends the input on to the next model.  So only cut 0 is measured, and the others copy it.
     """
     files = examples[SPLITS[0]].count_file_bytes() is not None
-    every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)  # the cuts of a task are all alike
+    every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)
     cuts = {codec: [cut for cut in every if _applies(codec, cut, files=files)] for codec in codecs}
     correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))

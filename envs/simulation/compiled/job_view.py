@@ -10,7 +10,10 @@ _NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT = range(7)
 
 
 class JobObserver:
-    """The view of N devices, with the rows JOB_ROWS of envs/observation_batch.py."""
+    """The view of N devices, with the rows JOB_ROWS of envs/observation_batch.py.
+
+    It keeps the latest round and the one before, because a device still sees the earlier round until the new weights have landed.
+    """
 
     def __init__(self, num_envs: int) -> None:
         self._present, self._before = np.zeros((2, 7, num_envs))
@@ -41,6 +44,7 @@ class JobObserver:
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present, self._before)
         done = np.maximum(np.floor(known[_TAU] - np.where(landed, steps_left, 0.0) + 1e-6), 0.0)
+        is_tau_due = (known[_NUM_ROUNDS] > self._decided) | (now_s - self._decided_at_s >= TAU_VALID_S)
         return np.stack(
             [
                 known[_NUM_ROUNDS],
@@ -52,7 +56,7 @@ class JobObserver:
                 known[_DROP],
                 known[_DRIFT],
                 outstanding_bytes,
-                ((known[_NUM_ROUNDS] > self._decided) | (now_s - self._decided_at_s >= TAU_VALID_S)).astype(np.float64),
+                is_tau_due.astype(np.float64),
             ]
         )
 

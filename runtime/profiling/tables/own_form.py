@@ -89,12 +89,21 @@ def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
 
 
 def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
-    """The measurement in a row; None if it is of a machine that is not used."""
+    """The measurement in a row; None if it is of a machine that is not used.
+
+    `texts`: column -> a template like `{latency_s}`, which the row's cells fill.
+    The column `block` has the number of one block, or the two cuts around several blocks that were measured together.
+    """
     filled = {name: row.fill(text) for name, text in texts.items()}
     block = _BLOCK.fullmatch(filled["block"])
     if block is None or (block[2] and int(block[1]) >= int(block[2])):
         raise InvalidTable(f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got {filled['block']!r}")
-    stop = int(block[2] or int(block[1]) + 1 - config.first_block)
+    if block[2]:
+        start = int(block[1])
+        stop = int(block[2])
+    else:
+        stop = int(block[1]) + 1 - config.first_block
+        start = max(0, stop - 1)
     is_input = stop == 0
     if is_input and not filled["tier"]:
         tier = None
@@ -112,7 +121,7 @@ def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -
     return BlockMeasurement(
         place=row.place,
         tier=tier,
-        start=int(block[1]) if block[2] else max(0, stop - 1),
+        start=start,
         stop=stop,
         variant=filled.get("variant") or DEFAULT_VARIANT,
         together=bool(block[2]),

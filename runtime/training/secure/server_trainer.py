@@ -24,7 +24,11 @@ class UnmaskingTrainer(ServerTrainer):
         return read_masked(task, sum(self._sizes))
 
     def unmask(self, task: Unmask) -> Aggregated:
-        """New weights from the unmasked mean, and the sum of the outcomes. Raises the errors of `unmask_mean`."""
+        """Make new weights from the unmasked mean of the clients' vectors. Raises the errors of `unmask_mean`.
+
+        A vector has three parts: four counts for each class, which compare two versions; the changes of the trained weights;
+        and those of the running statistics. These can be too large for fixed point, so each is sent as digits with the values `PLACES`.
+        """
         mean = unmask_mean(task, sum(self._sizes))
         outcomes, trained, digits = np.split(mean.delta, np.cumsum(self._sizes[:2]))
         statistics = PLACES @ digits.reshape(len(PLACES), -1) / UNIT
