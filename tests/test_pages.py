@@ -38,7 +38,7 @@ SMALLER = {
     "drlctl release --bundle": "--no-trial",
     "drlctl fit": "--rounds 1",
     "drlctl study techniques": "--seeds 1 --requests 3",
-    "python examples/train_sb3": "--timesteps 640 --num-envs 2",
+    "python examples/train_sb3": "--timesteps 640 --num-envs 8",
 }
 """The beginning of a command -> the options that make it quick.  The first match counts."""
 
