@@ -106,7 +106,7 @@ for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/Of
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
     joining = "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine as machine"
-    assert python("-c", f"{joining}; machine.own_key(pathlib.Path())").stderr == "", "a person can get a key"
+    assert python("-c", f"{joining}; machine.ensure_own_key(pathlib.Path())").stderr == "", "a person can get a key"
 
 
 @pytest.mark.slow

@@ -311,7 +311,7 @@ def _find_own_inputs(
         return [onnx_file.read_tensor_type(value) for value in onnx_file.list_inputs(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
     if arrays:
-        arguments = _import_torch().argument_names(spec)
+        arguments = _import_torch().list_argument_names(spec)
         unknown = [name for name in arrays if name not in arguments]
         if len(arrays) == 1 and (unknown or arguments[0] in arrays):  # it is passed by position
             return infer_module_inputs({"input": next(iter(arrays.values()))}, options, picture)

@@ -166,7 +166,7 @@ def divided(tmp_path: Path) -> FitJob:
 
 
 def test_a_job_beside_requests_does_not_release_a_blind_model(divided: FitJob, tmp_path: Path) -> None:
-    releaser = VersionReleaser(Mock(config=divided, weights=lambda: move_threshold(99)), tmp_path / "site", RunFolder(tmp_path))
+    releaser = VersionReleaser(Mock(config=divided, fetch_weights=lambda: move_threshold(99)), tmp_path / "site", RunFolder(tmp_path))
     with pytest.raises(InvalidRelease, match="clearly worse for class crack"):
         releaser._release_if_better(1)
 
