@@ -103,9 +103,9 @@ def compare(name: str, world: Pair, budget: str) -> None:
         scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
-    today = run(Goals(period_s=period_s, **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
+    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
     limit = SHARES[budget] * float(np.mean([view.value for (view,) in today.devices]))
-    goals = Goals(in_time=0.99, period_s=period_s, **{budget: limit})
+    goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
     catalogue = build_catalogue_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
