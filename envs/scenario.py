@@ -57,10 +57,10 @@ class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
-    """Decisions that `drlctl train` trains the policy on. Default: 1,000,000, down to 250,000 for 16 devices or more.
+    """Decisions that `drlctl train` trains the policy on. Default: 500,000, down to 250,000 for fleets.
     In the slower event-driven simulator, 200,000."""
     num_envs: AtLeastOne | None = None
-    """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 500,000 decisions."""
+    """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 250,000 decisions."""
     varied_share: Fraction = 0.5
     """Share of the training episodes with other rates, delays, losses and loads than the scenario's. With 0, any other link is drift."""
     settings: dict[str, Any] = {}
@@ -88,20 +88,20 @@ class EvaluationConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 QueueFactors = tuple[NotNegative, NotNegative, NotNegative]
 """Factors of the queue price for device, uplink and edge (agents/heuristics/queue_price.py)."""
-USUAL_QUEUE_FACTORS: QueueFactors = (1.0, 0.3, 6.0)
-"""Factors without tuning.  Of eleven triples they cost least on average over 24 random worlds and 4 shipped scenarios."""
+USUAL_QUEUE_FACTORS: QueueFactors = (1.3, 0.25, 3.0)
+"""Factors without tuning.  They were fitted together with the constants in envs/cost/delay_price.py."""
 
 
 class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Factors of the queue price for devices that share servers."""
 
-    edge: NotNegative = 4.5
+    edge: NotNegative = 10.0
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
     wan: NotNegative = 10.0
     """Factor on the time by which a request delays the jobs of other devices on the link from the edge to the cloud."""
-    cloud: NotNegative = 10.0
+    cloud: NotNegative = 15.0
     """Factor on the time by which a request delays the jobs of other devices in the cloud."""
-    margin: NotNegative = 0.15
+    margin: NotNegative = 0.06
     """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline."""
     first_margin: NotNegative = 0.0
     """Extra margin for about the first ten requests of a device, because no price has risen yet if all devices start together.

@@ -9,10 +9,7 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
 which `queue-price-tuned` uses.
 
-The price of a second includes the misses that a delay causes.  The edge's factor counts in full only if others use that edge too.
-
-If a device gets far more requests than it could compute, most of them go elsewhere whatever this one does.  Without tuning, the
-fastest decision on the device then becomes free, and the others pay only for what they take beyond it.
+The price of a second includes the misses and the worse answers that a delay causes (envs/cost/delay_price.py).
 
 If devices share servers, it also adds the price of the time that the others lose (envs/cost/fleet_price.py).
 
@@ -44,5 +41,5 @@ class QueuePrice(Rule):
 
 
 def remove_tuning(cost_model: CostModel) -> CostModel:
-    """The cost model with the default queue factors, no fleet factors, and overload relief switched on."""
-    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None, relieves_overload=True)
+    """The cost model with the default queue factors and fleet factors."""
+    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)

@@ -28,4 +28,4 @@ def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchP
     if name == "best-fixed":
         return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
     queue, fleet = msgspec.json.decode(constants, type=tuple[QueueFactors, FleetFactors | None])
-    return QueuePrice(msgspec.structs.replace(catalogue, queue_factors=queue, fleet_factors=fleet, relieves_overload=False), name)
+    return QueuePrice(msgspec.structs.replace(catalogue, queue_factors=queue, fleet_factors=fleet), name)

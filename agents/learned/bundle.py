@@ -28,7 +28,7 @@ from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import open_regular, replace_directory
@@ -44,7 +44,7 @@ _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 32 << 20
 """Weights of this size and the manifest fit into one message together."""
-OLDER_FEATURES = re.compile(r"[12](\+loading)?(\+job)?|[0-9a-f]{16}")
+OLDER_FEATURES = re.compile(r"[123](\+loading)?(\+job)?|[0-9a-f]{16}")
 """The names of earlier versions of the features."""
 
 log = logging.getLogger(__name__)
@@ -280,11 +280,12 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
 
 
 def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
-    """A bundle of older features without its corrections, so that an upgraded site goes on serving."""
+    """A bundle of older features without its corrections and its tuned factors, so that an upgraded site goes on serving."""
     replace = msgspec.structs.replace
     size = len(list_state_fields(manifest.cost_model))
     manifest = replace(
         manifest,
+        cost_model=replace(manifest.cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None),
         network=replace(manifest.network, state_size=size, candidate_size=len(CANDIDATE_FIELDS), prior_index=PRIOR_INDEX),
         tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
         feature_schema=get_schema(manifest.cost_model),
@@ -333,7 +334,7 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
-    if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s"}):
+    if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s", "relieves_overload"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
     digest = _hash_manifest(msgspec.structs.replace(manifest, digest=""), written)
     if digest != manifest.digest:

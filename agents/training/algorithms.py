@@ -16,6 +16,23 @@ from drlctl.agents.training.scoring import CandidateScorer, CandidateScoringDQNP
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 
+class PairedPPO(PPO):
+    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add no noise.
+
+    The environment's `group_size` says how many adjacent environments play the same episode.
+    Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
+    """
+
+    def train(self) -> None:
+        """Subtract the mean advantage of each group, and update the policy."""
+        assert self.env is not None
+        (size,) = self.env.get_attr("group_size", 0)
+        if size > 1:
+            groups = self.rollout_buffer.advantages.reshape(-1, size)
+            groups -= groups.mean(axis=1, keepdims=True)
+        super().train()
+
+
 class ExploringDQN(DQN):
     """DQN that explores by a softmax over the Q-values of the allowed candidates, in each environment independently.
 

@@ -44,7 +44,7 @@ class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """By default an eighth of the steps of all environments between two updates."""
     n_epochs: AtLeastOne = 2
     gamma: Discount = 0.97
-    gae_lambda: Fraction = 0.7
+    gae_lambda: Fraction = 0.9
     entropy_coefficient: NotNegative = 0.01
     clip_range: Positive = 0.2
     value_coefficient: NotNegative = 0.5
@@ -62,19 +62,20 @@ class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     reward_scale: Positive = 0.1
     """Factor on all rewards.  It keeps misses in the quadratic part of the Huber loss, whose linear part would ignore rare ones."""
     shaping: bool = True
-    learning_rate: Positive = 1e-3
+    learning_rate: Positive = 2e-4
+    """With 1e-3, a longer horizon and broader exploration, DQN ended up to a third dearer than the rule under strict deadlines."""
     final_learning_rate_fraction: Fraction = 0.1
-    buffer_size: AtLeastOne = 50_000
-    learning_starts: AtLeastOne = 2_000
-    batch_size: AtLeastOne = 256
-    gradient_steps: AtLeastOne = 2
+    buffer_size: AtLeastOne = 100_000
+    learning_starts: AtLeastOne = 5_000
+    batch_size: AtLeastOne = 1024
+    gradient_steps: AtLeastOne = 1
     """Gradient steps per step of the vector environment."""
-    gamma: Discount = 0.97
+    gamma: Discount = 0.9
     target_update_interval: AtLeastOne = 4_000
-    exploration_sharpness: Positive = 10.0
+    exploration_sharpness: Positive = 30.0
     """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
     exploration_initial: Fraction = 1.0
-    exploration_final: Fraction = 0.05
+    exploration_final: Fraction = 0.5
     exploration_fraction: Fraction = 0.5
     max_grad_norm: Positive = 10.0
 

@@ -8,11 +8,10 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
-from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.buffers import ReplayBuffer
 
-from drlctl.agents.training.algorithms import ExploringDQN, make_dqn, make_ppo
+from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, make_dqn, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.wrappers.device_steps import SortedSteps
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -78,7 +77,7 @@ def _take_steps(agent: BaseAlgorithm, reward_scale: float) -> tuple[SortedSteps,
     return steps, reward_scale * (usual_cost - steps.costs)
 
 
-class FleetPPO(PPO):
+class FleetPPO(PairedPPO):
     """PPO for a DeviceSteps environment.  It computes advantages along the steps of each device."""
 
     reward_scale: float = 1.0

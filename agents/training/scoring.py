@@ -11,7 +11,6 @@ The values of a training job's tau (local steps per round) are scored in the sam
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -35,8 +34,6 @@ OUTPUT_GAIN = 0.3
 """Factor on the last layer.  It sets how fast the corrections grow beside the prior."""
 LEAST_DEVIATION = 0.05
 """Added to a feature's standard deviation, so that noise in a nearly constant one stays small."""
-BLOCK = 3072
-"""Number of candidates that the scorer computes at once, to stay in the processor's cache."""
 
 
 class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,21 +122,15 @@ class CandidateScorer(nn.Module):
         nn.init.zeros_(self.output.weight)
 
     def forward(self, obs: ObsTensors) -> Tensor:
-        """Scores [N, K]."""
-        candidates = take_root(obs["candidates"])
+        """Scores [N, K].  Only the allowed candidates are computed."""
+        rows, columns = obs["mask"].nonzero(as_tuple=True)
+        candidates = take_root(obs["candidates"][rows, columns])
         state_weight, candidate_weight, bias = self._fold_first_layer()
-        of_states = (obs["state"] @ state_weight.T + bias).unsqueeze(1)
-        size = math.ceil(BLOCK / candidates.shape[1])
-        blocks = zip(torch.split(candidates, size), torch.split(of_states, size), strict=True)
-        learned = torch.cat([self._run_later_layers((block @ candidate_weight.T).add_(of_state)) for block, of_state in blocks])
-        prior = candidates[:, :, self.shape.prior_index]
-        scores: Tensor = self.log_kappa.exp() * (OUTPUT_GAIN * learned - prior)
-        return scores.masked_fill(obs["mask"] == 0, MASKED_LOGIT)
-
-    def _run_later_layers(self, first: Tensor) -> Tensor:
-        """The first layer's sums [n, K, hidden], which it overwrites -> outputs [n, K]."""
-        second = self._activate(self.hidden(self._activate(first).flatten(0, 1)))
-        return (second @ self.output.weight[0]).view(first.shape[:2])
+        of_states = torch.addmm(bias, obs["state"], state_weight.T)
+        first = self._activate(torch.addmm(of_states.index_select(0, rows), candidates, candidate_weight.T))
+        learned = self._activate(self.hidden(first)) @ self.output.weight[0]
+        scores = self.log_kappa.exp() * (OUTPUT_GAIN * learned - candidates[:, self.shape.prior_index])
+        return scores.new_full(obs["mask"].shape, MASKED_LOGIT).index_put((rows, columns), scores)
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Load weights named as by `arrays`, but keep kappa.  The scorer then ranks as those weights do, and explores as before."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
@@ -19,7 +20,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
-from drlctl.agents.training.algorithms import ExploringDQN, fit_inputs, get_scorer, make_dqn, make_ppo
+from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, fit_inputs, get_scorer, make_dqn, make_ppo
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, build_config
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
 from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet_agent
@@ -121,7 +122,7 @@ def train(
     timesteps = timesteps or choose_training_steps(scenario)
     settings = config or build_config(algo, scenario.training.settings)
     chosen = decisions or build_catalogue_costs(scenario, profile).decisions
-    num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 500_000 else 64)
+    num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 250_000 else 64)
     num_held_out = num_held_out or scenario.scale_episodes(NUM_HELD_OUT_SLOW if list_event_driven_features(scenario) else NUM_HELD_OUT)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
@@ -141,14 +142,8 @@ def train(
     usual_cost = scores["queue-price"]
     if scenario.job is not None:
         usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
-    unit = (usual_cost + LEAST_RISK * price_miss(scenario.objective, cost_model.deadline_s)) / USUAL_COST
     start = start or _choose_default_start(settings.network, cost_model)
-    if fleet.num_devices > 1:
-        steps = SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model))
-        agent = make_agent(steps, settings, seed, start, fleet)
-    else:
-        request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model)
-        agent = make_agent(scale_rewards(request_env, settings.reward_scale / unit, usual_cost), settings, seed, start)
+    agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start, fleet if fleet.num_devices > 1 else None)
     job = cost_model.job
     untrained = make_tau_scorer(cost_model, seed) if job is not None else None
     tau_steps = 0 if job is None else timesteps * (1 if list_event_driven_features(scenario) else TAU_STEPS_FACTOR)
@@ -182,6 +177,17 @@ def train(
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
     )
+
+
+def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: float) -> SB3VecEnv:
+    """The environment in which the policy for requests learns.  `usual_cost`: the rule's mean cost of a request."""
+    cost_model = env.cost_model
+    unit = (usual_cost + LEAST_RISK * price_miss(cost_model.objective, cost_model.deadline_s)) / USUAL_COST
+    group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
+    if env.scenario.topology.num_devices > 1:
+        return SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model, group_size))
+    request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model, group_size)
+    return scale_rewards(request_env, settings.reward_scale / unit, usual_cost)
 
 
 def _open_folder(folder: TrainingFolder, request: RunRequest, *, resume: bool) -> None:
@@ -224,7 +230,10 @@ def make_agent(
         config = msgspec.structs.replace(config, network=network)
     agent: PPO | ExploringDQN
     if fleet is None:
-        agent = make_ppo(env, config, PRIOR_INDEX, seed) if isinstance(config, PPOConfig) else make_dqn(env, config, PRIOR_INDEX, seed)
+        if isinstance(config, PPOConfig):
+            agent = make_ppo(env, config, PRIOR_INDEX, seed, PairedPPO)
+        else:
+            agent = make_dqn(env, config, PRIOR_INDEX, seed)
         fit_inputs(agent)
     else:
         agent = make_fleet_agent(env, config, seed, fleet)

@@ -31,8 +31,7 @@ from drlctl.runtime.profiling.profile import Profile
 
 FIRST_SEED = 800_000
 """Seed of the first episode.  Evaluations use others."""
-_START: QueueFactors = (1.0, 0.5, 2.0)
-_SPREAD = 1.2
+_SPREAD = 1.0
 """Standard deviation of the first round's logarithms."""
 
 _AVOID_EDGE = ((3.0, 0.5, 40.0), (1.0, 0.3, 400.0))
@@ -87,7 +86,7 @@ def tune_factors(
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
-    centre, seeds = _search(simulate, _START, _SPREAD, effort)
+    centre, seeds = _search(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[simulate(rivals, seeds).argmin()]
     for _ in range(effort.max_steps):

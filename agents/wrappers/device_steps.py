@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
+from drlctl.envs.cost.delay_price import price_delay
 from drlctl.envs.cost.fleet_price import FleetPrice
-from drlctl.envs.cost.predictor import price_delay
 from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 
@@ -70,7 +70,7 @@ class DeviceSteps(OffloadWrapper):
         self._step_of[self._envs, ids] = len(self._prices)
         raw = self._fleet.raw
         objective = self._fleet.cost_model.objective
-        per_s = price_delay(objective.latency_per_s, objective.miss + objective.error, raw.deadline_s)
+        per_s = price_delay(objective, objective.miss + objective.error, raw.deadline_s)
         self._prices.append(per_s * self._price.estimate_lost_s(raw, self._price.factors)[actions, self._envs])
         result = super().step(actions)
         ended = self._fleet.ended

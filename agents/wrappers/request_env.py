@@ -26,8 +26,10 @@ class RequestEnv(OffloadWrapper):
     how requests are decided.  Evaluations include it (agents/tuning/held_out.py).
     """
 
-    def __init__(self, env: VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]], cost_model: CostModel) -> None:
+    def __init__(self, env: VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]], cost_model: CostModel, group_size: int = 1) -> None:
+        """`group_size` adjacent environments play the same episodes."""
         super().__init__(env)
+        self.group_size = group_size
         space: Any = env.single_observation_space
         self.single_observation_space = spaces.Dict(_drop_tau_features(space.spaces)) if isinstance(space, spaces.Dict) else space
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
@@ -40,7 +42,7 @@ class RequestEnv(OffloadWrapper):
         """Start N episodes with seeds drawn from `seed`, or the next N if it is None.  Other seeds give other episodes, even seed + 1."""
         if seed is not None:
             self.np_random = np.random.default_rng([seed, _SALT])
-        drawn: Any = self.np_random.integers(2**32, size=self.num_envs).tolist()
+        drawn: Any = self.np_random.integers(2**32, size=self.num_envs // self.group_size).repeat(self.group_size).tolist()
         features, infos = super().reset(seed=drawn, options=options)
         return _drop_tau_features(features), infos
 

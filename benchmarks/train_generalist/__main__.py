@@ -1,4 +1,4 @@
-"""Train the generalist (agents/heuristics/generalist.py): python -m benchmarks.train_generalist [--steps N] [--profile FILE ...]
+"""Train the generalist (agents/heuristics/generalist.py): python -m benchmarks.train_generalist [--traces FOLDER] [--steps N]
 
 PPO learns in many random worlds at once.  Rewards are relative to what the queue price costs in each world, so that no world dominates.
 The weights that save most in other random worlds are written into the package.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import logging
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -23,13 +24,14 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
 
-from benchmarks.train_generalist.mixed_env import GROUP_SIZE, MixedEnv
+from benchmarks.generalist import write_uplinks
+from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
 from drlctl.agents.learned.network import ScoringNetwork
-from drlctl.agents.training.algorithms import fit_inputs, get_scorer, make_ppo
+from drlctl.agents.training.algorithms import PairedPPO, fit_inputs, get_scorer, make_ppo
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
@@ -46,6 +48,7 @@ from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.profiling.profile import Profile, load_profile
+from drlctl.runtime.transport.link_rates import TraceRate
 
 log = logging.getLogger(__name__)
 
@@ -84,14 +87,14 @@ class Judged(NamedTuple):
     rule_cost: float
 
 
-def draw_worlds(profiles: Sequence[Profile], first_seed: int) -> Iterator[Judged]:
+def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[Judged]:
     """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed.
 
     Of the worlds in which greedy is as good as the queue price, only a third stay, because they teach little.
     """
     for seed in itertools.count(first_seed):
         try:
-            world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed))
+            world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed), measured)
         except InvalidConfig:
             continue
         if len(world.decisions) > 1:
@@ -118,21 +121,23 @@ class WithRuleCost(AllFeatures):
 
 
 class FleetRewards(ShapedRewards):
-    """In a fleet, a decision also pays most of its queue price, because its device's next requests are beyond the agent's horizon."""
+    """In a fleet, the next steps are mostly those of other devices, and tell little about a decision.
+
+    So a decision there is judged alone, by its true cost and its queue price.  It is `truncated`, which MixedEnv turns into an end.
+    """
 
     def __init__(self, env: OffloadVectorEnv) -> None:
         super().__init__(env)
         self._world = env
         self._predictor = Predictor(env.encoder.cost_model, np.float32)
-        self._share = 0.8 * (1 - 1 / env.scenario.topology.num_devices)
 
     def step(self, actions: np.ndarray) -> VectorStep:
-        price = 0.0
-        if self._share:
-            own, with_queues = self._predictor.add_prices(self._predictor.run(self._world.raw))
-            price = self._share * (with_queues - own)[actions, np.arange(self.num_envs)]
+        if self._world.scenario.topology.num_devices == 1:
+            return super().step(actions)
+        timeline = self._predictor.run(self._world.raw)
+        price = (self._predictor.compute_queue_cost(timeline) - timeline.cost)[actions, np.arange(self.num_envs)]
         features, rewards, terminated, truncated, info = super().step(actions)
-        return features, rewards - np.minimum(price, self._predictor.price_of_miss), terminated, truncated, info
+        return features, rewards - np.minimum(price, self._predictor.price_of_miss), terminated, ~truncated, info
 
 
 def training_env(world: World, rule_cost: float) -> OffloadWrapper:
@@ -142,18 +147,6 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     env.encoder = Encoder(remove_tuning(env.cost_model))
     scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
     return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)
-
-
-class PairedPPO(PPO):
-    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add no noise.
-
-    Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
-    """
-
-    def train(self) -> None:
-        groups = self.rollout_buffer.advantages.reshape(-1, GROUP_SIZE)
-        groups -= groups.mean(axis=1, keepdims=True)
-        super().train()
 
 
 class KeepBest(BaseCallback):
@@ -196,16 +189,26 @@ class KeepBest(BaseCallback):
             save_file(arrays, self._path)
 
 
-def train_generalist(profiles: Sequence[Profile], *, num_steps: int, num_worlds: int, num_judged: int, seed: int, path: Path) -> PPO:
+def train_generalist(
+    profiles: Sequence[Profile],
+    *,
+    num_steps: int,
+    num_worlds: int,
+    num_judged: int,
+    seed: int,
+    path: Path,
+    measured: TraceRate | None = None,
+) -> PPO:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
-    drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed)), num_worlds)
+    drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds)
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed, PairedPPO)
     fit_inputs(agent)
     get_scorer(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
-    agent.learn(num_steps, callback=KeepBest(list(itertools.islice(draw_worlds(profiles, 0), num_judged)), num_steps // 6, path))
+    judged = list(itertools.islice(draw_worlds(profiles, 0, measured), num_judged))
+    agent.learn(num_steps, callback=KeepBest(judged, num_steps // 6, path))
     return agent
 
 
@@ -217,11 +220,22 @@ def main() -> None:
     parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
+    parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks half of the worlds replay")
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     profiles = [*map(load_shipped_profile, list_shipped_profiles()), *map(load_profile, given.profile)]
-    train_generalist(profiles, num_steps=given.steps, num_worlds=given.worlds, num_judged=given.judged, seed=given.seed, path=given.out)
+    with tempfile.TemporaryDirectory() as folder:
+        measured = write_uplinks(given.traces, Path(folder, "uplinks")) if given.traces else None
+        train_generalist(
+            profiles,
+            num_steps=given.steps,
+            num_worlds=given.worlds,
+            num_judged=given.judged,
+            seed=given.seed,
+            path=given.out,
+            measured=measured,
+        )
 
 
 if __name__ == "__main__":

@@ -14,14 +14,13 @@ from numpy.typing import NDArray
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.offload import FeatureDict
 
-GROUP_SIZE = 8
-"""Adjacent environments that play the same episode."""
-
 
 class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
     """Steps several parts together, and replaces each by a new one when its episodes end.  Missing candidates are masked."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
+    group_size = 8
+    """Adjacent environments that play the same episode."""
 
     def __init__(self, source: Iterator[OffloadWrapper], num_parts: int, num_candidates: int) -> None:
         """`source`: endless environments of equal size, with at most `num_candidates` decisions and without a training job."""
@@ -43,15 +42,16 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         return self._join(list(map(self._start, self.envs))), {}
 
     def _start(self, env: OffloadWrapper) -> FeatureDict:
-        seeds = self.np_random.integers(2**31) + np.arange(env.num_envs) // GROUP_SIZE
+        seeds = self.np_random.integers(2**31) + np.arange(env.num_envs) // self.group_size
         return env.reset(seed=seeds.tolist())[0]
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
-        """Decide one request in every environment."""
+        """Decide one request in every environment.  A truncated step ends the return, but its episode goes on."""
         parts = [env.step(actions[start:stop]) for env, start, stop in zip(self.envs, self._bounds, self._bounds[1:], strict=False)]
         features, rewards, terminated, truncated, _ = zip(*parts, strict=True)
         following = [self._replace(index) if ended.any() else features[index] for index, ended in enumerate(terminated)]
-        return self._join(following), np.concatenate(rewards), np.concatenate(terminated), np.concatenate(truncated), {}
+        ends = np.concatenate(terminated) | np.concatenate(truncated)
+        return self._join(following), np.concatenate(rewards), ends, np.zeros_like(ends), {}
 
     def _replace(self, index: int) -> FeatureDict:
         self.envs[index] = next(self._source)

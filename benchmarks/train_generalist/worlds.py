@@ -26,10 +26,12 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
-from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
+from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
 NUM_CANDIDATES = 16
 """Largest number of decisions in a world.  Fewer than usual make training faster, and the scorer works for any number."""
+USUAL_UPLINK_BYTES_PER_S = 200_000
+"""About the median rate of measured mobile uplinks."""
 BATCHING_SHARE = 0.01
 """Few worlds have an edge that batches, because they need the slow event-driven simulator."""
 
@@ -42,12 +44,13 @@ class World(NamedTuple):
     decisions: tuple[Decision, ...]
 
 
-def draw_world(profile: Profile, rng: np.random.Generator) -> World:
+def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
     """A random world for a network like that of the profile.  Raises InvalidConfig if no decision can meet its deadline.
 
     A third of the worlds have one variant and one exit, as most published tables do.  A third have no cloud.
+    Half of them replay the `measured` uplinks, at another scale.
     """
-    scenario, changed = _draw_scenario(profile, rng)
+    scenario, changed = _draw_scenario(profile, rng, measured)
     decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
     if rng.random() < 1 / 3:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
@@ -56,7 +59,7 @@ def draw_world(profile: Profile, rng: np.random.Generator) -> World:
     return World(scenario, changed, build_catalogue(build_cost_model(changed, scenario, decisions), NUM_CANDIDATES, samples=1000).decisions)
 
 
-def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
+def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRate | None) -> Pair:
     """A random scenario, and the profile with other times of stages, bytes at cuts and machines."""
 
     def between(low: float, high: float) -> float:
@@ -65,14 +68,14 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
     changed = _other_network(profile, rng)
     device_s = between(0.015, 1.5)
     batches = rng.random() < BATCHING_SHARE
-    num_devices = int(between(2, 24)) if rng.random() < 0.3 else 1
+    num_devices = int(between(2, 24)) if rng.random() < 0.35 else 1
     edge_s = device_s / between(1.5, 20)
     deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
     rate = input_bytes / (device_s * between(0.02, 4))
     fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
     period_s = deadline_s * between(0.05, 4)
-    cellular = CellularRate(
+    uplink: RateConfig = CellularRate(
         median_bytes_per_s=rate,
         sigma=max(0.0, rng.uniform(-0.3, 1.6)),
         memory_s=deadline_s * between(2, 300),
@@ -80,6 +83,8 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         fade_s=deadline_s * between(0.5, 40),
         fade_factor=min(1.0, between(1e-4, 200)),
     )
+    if measured is not None and rng.random() < 0.5:
+        uplink = msgspec.structs.replace(measured, scale=rate / USUAL_UPLINK_BYTES_PER_S)
     trip_s = min(deadline_s, 8 * device_s)
     topology = Topology(
         num_devices=num_devices,
@@ -88,7 +93,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator) -> Pair:
         device=TierConfig(full_model_s=device_s),
         edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 2, 4])), batching=BatchingConfig(max_batch=8 if batches else 1)),
         cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
-        uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=cellular, down_rate=fast),
+        uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=uplink, down_rate=fast),
         wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
     calm = (between(0.15, 1) if rng.random() < 0.3 else between(1, 6)) / max(device_s, deadline_s / 8)

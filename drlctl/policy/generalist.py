@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
-LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "relieves_overload", "link_ranges", "shortest_gap_s")
+LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "link_ranges", "shortest_gap_s")
 """The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
 
 
@@ -120,7 +120,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows, or that a device's audits may allow."""
     within = restrict_to_profile(scenario, profile)
     built = build_cost_model(profile, within, list_allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
-    every = replace(built, link_ranges=(), shortest_gap_s=0.0, relieves_overload=scenario.queue_factors is None)
+    every = replace(built, link_ranges=(), shortest_gap_s=0.0)
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
         if not any(name in find_techniques(profile, decision) for decision in useful):

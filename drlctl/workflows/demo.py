@@ -41,9 +41,7 @@ NUM_STEPS = 4
 NUM_EPISODES = {"compiled": 300, "event-driven": 50}
 """Simulator -> the number of its episodes that give the verdict."""
 MAX_TIMESTEPS = 300_000
-"""Decisions to learn from, unless the scenario sets a number.  `drlctl train` takes a million."""
-NUM_ENVS = 256
-"""Parallel environments, as for a million decisions.  With the 64 that `drlctl train` takes for fewer, training is half as fast."""
+"""Decisions to learn from, unless the scenario sets a number."""
 NUM_EVALUATIONS = 4
 """Evaluations on held-out episodes during the training.  `drlctl train` makes ten."""
 LEFT_OUT = ("generalist", "queue-price")
@@ -93,7 +91,7 @@ def shorten_training(scenario: Scenario) -> Scenario:
     """The scenario with a training of at most MAX_TIMESTEPS decisions, unless it sets its own number."""
     if scenario.training.timesteps or choose_training_steps(scenario) <= MAX_TIMESTEPS:
         return scenario
-    training = msgspec.structs.replace(scenario.training, timesteps=MAX_TIMESTEPS, num_envs=scenario.training.num_envs or NUM_ENVS)
+    training = msgspec.structs.replace(scenario.training, timesteps=MAX_TIMESTEPS)
     return msgspec.structs.replace(scenario, training=training)
 
 

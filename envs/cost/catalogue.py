@@ -23,6 +23,7 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from drlctl.envs.cost.delay_price import price_delay
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TERMS, price_terms
@@ -164,7 +165,7 @@ class SampledPrices(NamedTuple):
     per_s: FloatArray
     """[3, N] prices per second of the device's processor, the uplink, and the edge's processor.
 
-    Half of them are 0.  The others are log-uniform in 0.3..30 times the price per second of latency.
+    Half of them are 0.  The others are log-uniform in 0.3..30 times the price of a second's delay (envs/cost/delay_price.py).
     """
 
 
@@ -173,7 +174,9 @@ def sample_prices(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     first = _draw_log_uniform(rng, 0.25, 4.0, (_NUM_DRAWN_FIRST, num))
     per_s = _draw_log_uniform(rng, 0.3, 30.0, (3, num)) * (rng.random((3, num)) < 0.5)
     factors = np.concatenate([first, _draw_log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))])
-    return SampledPrices(dict(zip(TERMS, factors, strict=True)), cost_model.objective.latency_per_s * first[0] * per_s)
+    objective = cost_model.objective
+    of_delay = price_delay(objective, objective.miss + objective.error, np.array([cost_model.deadline_s]))
+    return SampledPrices(dict(zip(TERMS, factors, strict=True)), of_delay * first[0] * per_s)
 
 
 def _draw_log_uniform(rng: np.random.Generator, low: float, high: float, shape: int | tuple[int, int]) -> FloatArray:

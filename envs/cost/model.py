@@ -118,8 +118,6 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers; None: the usual ones."""
-    relieves_overload: bool = False
-    """Whether the device's price falls when it is overloaded.  Factors that are tuned for the load need no such help."""
     link_ranges: tuple[LinkRange, ...] = ()
     """The expected ranges of uplink and wan.  A link outside its range has drifted (drlctl/policy/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0

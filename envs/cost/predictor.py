@@ -41,6 +41,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize, Operand
+from drlctl.envs.cost.delay_price import DelayPrice, price_delay
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
 from drlctl.envs.cost.latency import (
     COLUMNS,
@@ -69,19 +70,8 @@ CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
 the change of the error probability if a cascade is late, and further joules: of the radio's promotion and tail,
 and of a device that is slower than the usual one."""
 
-OVERLOAD, OVERLOAD_POWER = 2.0, 4
-"""A device is overloaded if it gets this many times the requests that its fastest decision could answer.  The untuned price of that
-decision then falls with this power of the load.  These were the best of four pairs in 41 simulated worlds."""
-BEYOND_FASTEST = 3.0
-"""Default factor on the delay that a decision imposes on the device beyond the delay that the fastest local decision imposes."""
-DELAY_SHARE, MISSES_PER_DEADLINE = 0.5, 2 / 15
-"""Delaying another request costs DELAY_SHARE of the price of latency, plus MISSES_PER_DEADLINE misses for a delay of one deadline.
-With the default weights and a deadline of 0.2 s, the two parts are equal."""
-SHORTEST_DEADLINE_S = 1e-3
 ROUNDING = 1e-5
 """Relative error of a cost in float32."""
-EDGE_ALONE, EDGE_PER_LOAD = 0.15, 1.5
-"""The edge's queue factor is scaled by min(1, EDGE_ALONE + EDGE_PER_LOAD * load of the edge's other users)."""
 LINK_WEIGHT = 2.0
 """Extra weight of sending time when a decision is compared with plain offloading, because other requests wait for the link."""
 HOPELESS = 0.5
@@ -191,6 +181,7 @@ class Predictor:
         if is_linear(cost_model.objective):
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
         self._sends = self.uses["uplink"].astype(dtype)
+        self._on_edge = self.uses["edge"].astype(dtype)
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
         self._plain = np.array([_find_plain(cost_model, decision) for decision in cost_model.decisions])
         objective = cost_model.objective
@@ -199,9 +190,7 @@ class Predictor:
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
-        alone_s = cost_model.mean("device_s")[self._without_uplink[:, 0]] * cost_model.cores("device").load_factor
-        self._overloaded_gap_s = float(alone_s.min()) / OVERLOAD if cost_model.relieves_overload and len(alone_s) else 0.0
-        """The usual device is overloaded if requests come at shorter intervals."""
+        self._delays = DelayPrice(cost_model, self._without_uplink[:, 0], dtype)
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
@@ -225,19 +214,7 @@ class Predictor:
             np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
             timeline.contended = exit_paths.contended
             timeline.goal_prices = exit_paths.goal_prices
-        if self._overloaded_gap_s:
-            self._relieve(timeline)
         return timeline
-
-    def _relieve(self, timeline: Timeline) -> None:
-        """Lower the delay that decisions impose on an overloaded device, because most later requests go elsewhere in any case.
-
-        But raise the part of the delay beyond that of the fastest local decision, because it denies later requests the slower, better ones.
-        """
-        kept = np.minimum(timeline.inputs["mean_gap_s"] / self._overloaded_gap_s, 1.0) ** OVERLOAD_POWER
-        imposed_s = timeline["device_imposed"]
-        needed_s = np.minimum(imposed_s, imposed_s[self._without_uplink[:, 0]].min(axis=0))
-        imposed_s[:] = kept * needed_s + BEYOND_FASTEST * (imposed_s - needed_s)
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
@@ -255,7 +232,9 @@ class Predictor:
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.deadlines.refresh()
-        timeline.miss[:] = estimate_miss(timeline.inputs, self._sends, timeline.latency_s, timeline.wait_s, timeline["uplink_s"])
+        timeline.miss[:] = estimate_miss(
+            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.wait_s, timeline["uplink_s"]
+        )
         if self._late_change is not None:
             own_s = self._unsure_after_s * timeline.inputs["device_time"] + self.cost_model.overheads.base_s
             saved = timeline.miss * (timeline["device_late"] + own_s <= deadlines)
@@ -307,22 +286,22 @@ class Predictor:
     def add_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
         """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `compute_queue_cost`."""
         raw = timeline.contended
-        objective = self.cost_model.objective
-        per_miss = objective.miss + objective.error + timeline.goal_prices[0]
-        second = price_delay(objective.latency_per_s, per_miss, timeline.inputs["deadline_s"])
-        prices = second * (self._queue_factors if factors is None else factors[:3])
-        prices[2] *= np.minimum(EDGE_ALONE + EDGE_PER_LOAD * timeline.inputs["mean_neighbours_load"], 1.0)
+        state = timeline.inputs
+        goal_price = timeline.goal_prices[0]
+        of_queues = self._queue_factors if factors is None else factors[:3]
         if raw is None or raw.contention is None:
-            return timeline.cost, timeline.cost + _price_imposed(timeline, prices)
+            return timeline.cost, timeline.cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues, goal_price)
         if factors is not None and len(factors) > 3:
             of_fleet = factors[3:]
         else:
             of_fleet = self._fleet.factors
         crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
-        cost = timeline.cost + second * self._fleet.estimate_lost_s(raw, of_fleet)
+        objective = self.cost_model.objective
+        per_miss = objective.miss + objective.error + goal_price
+        cost = timeline.cost + price_delay(objective, per_miss, state["deadline_s"]) * self._fleet.estimate_lost_s(raw, of_fleet)
         margin = compute_margin(raw.contention, crowd, of_fleet)
-        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, timeline.inputs["deadline_s"], margin)
-        return cost, cost + _price_imposed(timeline, prices * (1 + self._crowd_factors * crowd))
+        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, state["deadline_s"], margin)
+        return cost, cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price)
 
     def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
@@ -435,23 +414,12 @@ class _FileEffects:
         return np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
-def price_delay(latency_per_s: float, per_miss: float | FloatArray, deadline_s: FloatArray) -> FloatArray:
-    """[N] the price of a second that another request waits: it is slower, and more likely to miss its deadline."""
-    return DELAY_SHARE * latency_per_s + MISSES_PER_DEADLINE * per_miss / np.maximum(deadline_s, SHORTEST_DEADLINE_S)
-
-
 def _find_plain(cost_model: CostModel, decision: Decision) -> int:
     """Index of the decision that sends the plain input to the same last server.  If there is none, the index of `decision` itself."""
     p, q = decision.cuts
     end = cost_model.exit_ends[decision.exit]
     plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
     return cost_model.find(plain if p < end and (p or decision.codec != plain.codec) and plain in cost_model else decision)
-
-
-def _price_imposed(timeline: Timeline, prices: FloatArray) -> FloatArray:
-    """[D, N] the price of the delays imposed on later requests.  `prices` [3, N] are per second at device, uplink and edge."""
-    later: FloatArray = np.einsum("qn,qdn->dn", prices, timeline.imposed_s)
-    return later
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

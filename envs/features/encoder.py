@@ -105,7 +105,7 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 _LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
 
-SCHEMA = "3"
+SCHEMA = "4"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
 
 

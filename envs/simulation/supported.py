@@ -45,7 +45,7 @@ def choose_training_steps(scenario: Scenario) -> int:
     if list_event_driven_features(scenario):
         usual = 200_000
     else:
-        usual = max(250_000, scenario.scale_episodes(1_000_000))
+        usual = max(250_000, scenario.scale_episodes(500_000))
     return scenario.training.timesteps or usual
 
 

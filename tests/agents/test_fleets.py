@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import numpy as np
@@ -33,8 +34,9 @@ def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
 
 
 def price_of_second(model: CostModel) -> float:
-    """Half of the latency's price, and 2/15 misses for each deadline of 0.75 s."""
-    return model.objective.latency_per_s / 2 + 2 / 15 * 3 / 0.75
+    """A third of the latency's price, and a detour for each deadline of 0.75 s.  A miss costs 3, and a slow, wrong answer about 3.09."""
+    latency_per_s = model.objective.latency_per_s
+    return latency_per_s / 3 + 0.2 * math.sqrt(3 * (0.75 * latency_per_s + 2.09)) / 0.75
 
 
 def test_a_decision_pays_for_the_time_that_others_lose() -> None:
@@ -64,8 +66,9 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     alone = predictor.compute_queue_cost(predictor.run(raw))
     raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
-    device, _, edge = model.queue_factors
-    queues = price_of_second(model) * (0.3 * device * timeline["device_imposed"] + 4.5 * 0.15 * edge * timeline["edge_imposed"])
+    device, uplink, edge = model.queue_factors
+    crowded = Predictor(replace(model, queue_factors=(1.3 * device, uplink, 5.5 * edge)))
+    queues = crowded.compute_queue_cost(crowded.run(RawState(raw.matrix))) - alone
     chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)
     np.testing.assert_allclose(predictor.compute_queue_cost(timeline) - alone, queues + risk, atol=1e-8)

@@ -76,13 +76,13 @@ class VectorSim:
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs
-        self._pool_size = max(pool_size // scenario.topology.num_devices, num_envs)
+        self._pool_size = pool_size // scenario.topology.num_devices
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
-        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.
+        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
 
         `tau`: the rule that sets the training job's tau in these and later episodes; None: decisions set it.
         """
@@ -90,14 +90,14 @@ class VectorSim:
         if len(first) != self.num_envs:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
-        more = self._rng.integers(2**32, size=self._pool_size - self.num_envs)
-        rows = {seed: row for row, seed in enumerate(dict.fromkeys(first))}  # a search gives many environments the same seed
+        rows = {seed: row for row, seed in enumerate(dict.fromkeys(first))}
+        more = self._rng.integers(2**32, size=max(0, self._pool_size - len(rows)))
         if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
             self._pool = Pool(self._setup, [*rows, *more.tolist()], self._varied_share)
             self._drawn = first
-        own = np.array([rows[seed] for seed in first])
+        self._rows = np.array([rows[seed] for seed in first])
         self._tau = tau
-        self._batch.start(self._pool, own, own, tau)
+        self._batch.start(self._pool, self._rows, self._rows, tau)
         return self._batch.observe()
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
@@ -115,7 +115,7 @@ class VectorSim:
             loss_drop = self.job.take_loss_drop()
             job_reward -= price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
-            workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))
+            workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))[:, self._rows]
             self._batch.start(self._pool, workloads, links, self._tau)
         return SimStep(
             raw=self._batch.observe(),

@@ -60,7 +60,7 @@ class EventSim:
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
-        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`.
+        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
 
         `tau`: the rule that sets the training job's tau in these and later episodes; None: decisions set it.
         """
@@ -68,6 +68,7 @@ class EventSim:
         if len(first) != self.num_envs:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
+        self._rows = [first.index(seed) for seed in first]
         self._tau = tau
         return self._start(first)
 
@@ -94,7 +95,7 @@ class EventSim:
         loss_drop = self._take_loss_drop()
         job_reward = np.zeros(self.num_envs) - price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
-            raw = self._start(self._rng.integers(2**32, size=self.num_envs).tolist())
+            raw = self._start(self._rng.integers(2**32, size=self.num_envs)[self._rows].tolist())
         else:
             raw = self._observe(requests)
         return SimStep(

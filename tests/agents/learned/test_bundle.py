@@ -302,17 +302,20 @@ def test_a_bundle_with_older_features_decides_as_its_rule(tmp_path: Path) -> Non
     plain = make_bundle()
     wider = np.pad(plain.arrays["candidate_weight"], ((0, 0), (0, 1)), constant_values=7)
     network = msgspec.structs.replace(plain.manifest.network, candidate_size=wider.shape[1])
-    manifest = msgspec.structs.replace(plain.manifest, network=network, feature_schema="1+loading")
+    tuned = msgspec.structs.replace(plain.manifest.cost_model, queue_factors=(9.0, 9.0, 9.0))
+    manifest = msgspec.structs.replace(plain.manifest, network=network, feature_schema="1+loading", cost_model=tuned)
     old = save_bundle(
         msgspec.structs.replace(plain, manifest=manifest, arrays=plain.arrays | {"candidate_weight": wider}), tmp_path / "old"
     )
     written = msgspec.to_builtins(old.manifest, order="deterministic") | {"digest": ""}
     written["cost_model"]["load_s"] = [[0.05, 0.05, 0.0]] * manifest.cost_model.num_decisions
+    written["cost_model"]["relieves_overload"] = True
     written["digest"] = hashlib.sha256(msgspec.json.encode(written)).hexdigest()
     (tmp_path / "old" / "manifest.json").write_bytes(msgspec.json.encode(written))
 
     loaded = load_bundle(tmp_path / "old")
     loaded.check_decides(plain.manifest.cost_model)
     assert loaded.is_rule
+    assert loaded.manifest.cost_model == plain.manifest.cost_model
     save_bundle(loaded, tmp_path / "again")
     assert load_bundle(tmp_path / "again").manifest.network == plain.manifest.network

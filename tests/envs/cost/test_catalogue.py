@@ -172,6 +172,12 @@ def test_a_term_with_a_weight_plays_a_part() -> None:
     assert build_catalogue(model, limit=12, samples=2000).decisions != build_catalogue(MODEL, limit=12, samples=2000).decisions
 
 
+def test_without_a_weight_of_latency_the_queues_still_have_a_price() -> None:
+    """Otherwise the catalogue lacks the decisions that spare a thin link or a busy edge."""
+    model = msgspec.structs.replace(MODEL, objective=Objective(latency_per_s=0.0))
+    assert (sample_prices(model, 100, np.random.default_rng(0)).per_s.max(axis=1) > 1).all()
+
+
 def test_impossible_requests_are_refused() -> None:
     """A limit below the number of required members, and zero samples, raise InvalidInput."""
     with pytest.raises(InvalidInput, match="limit >= 5"):

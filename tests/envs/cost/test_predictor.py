@@ -487,21 +487,6 @@ def test_it_equals_the_time_of_a_route() -> None:
             assert at_s + back_s == pytest.approx(predicted[state, path])
 
 
-@pytest.mark.parametrize(("load", "charged"), [(1.0, 1.0), (2.0, 1.0), (4.0, 1 / 16)])
-def test_the_untuned_price_of_an_overloaded_device_falls(load: float, charged: float) -> None:
-    """The fastest decision on the device pays this share of its price."""
-    alone_s = np.where(MODEL.mean("uplink_bytes") == 0, MODEL.mean("device_s"), np.inf)
-    fastest = alone_s.argmin()
-    raw = RawState.from_observation(make_observation(arrival_rate_per_s=load / float(alone_s.min())))
-    raw.mean_gap_s = alone_s.min() / load
-    prices = []
-    for model in (msgspec.structs.replace(MODEL, relieves_overload=True), MODEL):
-        predictor = Predictor(model)
-        timeline = predictor.run(raw)
-        prices.append(predictor.compute_queue_cost(timeline)[fastest, 0] - timeline.cost[fastest, 0])
-    assert prices[0] == pytest.approx(charged * prices[1])
-
-
 @pytest.mark.parametrize("size", [{"file_bytes": 100}, {"file_bytes": 1_000_000}, {"tensor_bytes": 600_000}], ids=str)
 def test_the_parts_follow_the_size_of_the_picture_and_add_up_to_the_latency(size: dict[str, int]) -> None:
     model = build_cost_model(with_files(make_profile()), make_fixed_scenario())

@@ -1,0 +1,74 @@
+"""The price of the time that later requests wait because of a decision.
+
+A request that waits is slower, and may have to take a worse decision.  It seldom misses its deadline, because it can go elsewhere.
+So the price of a second grows only with the root of the price of a miss, and with the number of requests that will meet the backlog.
+
+The device is the last resort of every request.  So its price grows with the full price of a miss as its backlog nears the deadline.
+But a second of the device never costs more than a share of what the device can earn in it.
+
+The constants were fitted to the cost of the queue price in 110 simulated worlds, 24 of them on measured uplinks.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from drlctl.envs.cost.latency import INPUT, Inputs
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.objective import Objective, price_miss
+from drlctl.envs.observation_batch import FloatArray
+
+OF_LATENCY = 1 / 3
+"""Share of the price of latency."""
+OF_DETOUR, LEAST_DETOUR = 0.2, 0.03
+"""A delay of one deadline costs OF_DETOUR times the geometric mean of the prices of a miss and of a slow, wrong answer.
+That answer costs at least the share LEAST_DETOUR of a miss."""
+PER_ARRIVAL = 0.7
+"""That part grows by this share for each request that arrives while the present backlog lasts."""
+OF_FULL_DEVICE = 0.3
+"""Misses for a delay of one deadline on a device whose backlog reaches the deadline."""
+OF_EARNINGS = 0.45
+"""Highest price of the device's time, as a share of the cost that its best decision saves in that time against a miss."""
+SHORTEST_S = 1e-3
+_BACKLOGS = [INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")]
+
+
+def price_delay(
+    objective: Objective, per_miss: float | FloatArray, deadline_s: FloatArray, num_arriving: float | FloatArray = 0.0
+) -> FloatArray:
+    """[N] the price of a second that another request waits.  `per_miss`: the weights of a miss and an error, with the price of a goal."""
+    deadline_s = np.maximum(deadline_s, SHORTEST_S)
+    detour = objective.latency_per_s * deadline_s + (objective.error + LEAST_DETOUR * per_miss)
+    of_detour = OF_DETOUR * np.sqrt(per_miss * detour) / deadline_s
+    per_s: FloatArray = OF_LATENCY * objective.latency_per_s + of_detour * (1 + PER_ARRIVAL * num_arriving)
+    return per_s
+
+
+class DelayPrice:
+    """Prices of a cost model's D decisions.  `is_local` [D]: whether a decision stays on the device."""
+
+    def __init__(self, cost_model: CostModel, is_local: npt.NDArray[np.bool_], dtype: npt.DTypeLike) -> None:
+        self._objective = objective = cost_model.objective
+        self._device_s = cost_model.mean("device_s").astype(dtype)[:, None]
+        self._load_factor = cost_model.cores("device").load_factor
+        self._local_s = np.maximum(self._device_s[is_local], SHORTEST_S**2)
+        saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
+        self._saved = saved[is_local].astype(dtype)[:, None]
+
+    def price_imposed(self, state: Inputs, imposed_s: FloatArray, factors: FloatArray, goal_price: float | FloatArray) -> FloatArray:
+        """[D, N] the price of the delays `imposed_s` [3, D, N] on device, uplink and edge.
+
+        `factors` [3, N] or [3, 1] multiply the three prices.  `goal_price` is added to the weight of a miss.
+        """
+        per_miss = self._objective.miss + self._objective.error + goal_price
+        deadline_s = np.maximum(state["deadline_s"], SHORTEST_S)
+        backlogs_s = state.rows[_BACKLOGS]
+        per_s = factors * price_delay(self._objective, per_miss, deadline_s, backlogs_s / state["mean_gap_s"])
+        fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
+        of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
+        if len(self._local_s):
+            earned_per_s = ((self._saved + goal_price) / self._local_s).max(axis=0)
+            np.minimum(of_device, self._device_s * (OF_EARNINGS * earned_per_s), out=of_device)
+        prices: FloatArray = of_device + imposed_s[1] * per_s[1] + imposed_s[2] * per_s[2]
+        return prices
