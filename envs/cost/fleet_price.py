@@ -8,7 +8,7 @@ because those jobs, and the ones that follow them, wait that much longer.  Serve
 So a price rises until enough devices go elsewhere.
 
 Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
-A crowd is a large number of requests from other devices.  In a crowd, a decision pays more for the queues of the device and the edge.
+A crowd is a large number of requests from other devices.  In a crowd, a decision pays more for the edge's queue, and keeps a wider margin.
 The risk of a miss is highest when a crowd starts at once, so a device's first requests pay most for that risk.
 
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
@@ -28,11 +28,10 @@ from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
 """Number of other devices' requests within one deadline at which the extra prices of a crowd reach half their maximum."""
-CROWD_QUEUE_FACTORS = (0.6, 0.0, 9.0)
+CROWD_QUEUE_FACTORS = (0.0, 0.0, 9.0)
 """In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
-CROWD_FIRST_MARGIN = 4.0
-"""The first margin of FleetFactors rises by this times the square of the crowd.
-All these constants did best on average in 20 simulated fleets."""
+CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.15, 4.0
+"""The two margins of FleetFactors rise by these times the square of the crowd.  All these constants were fitted to simulated fleets."""
 FIRST_REQUESTS = 10.0
 """Number of requests over which the extra margin of a device's first requests falls by a factor of e."""
 _NO_MARGIN_S = 1e-9
@@ -51,7 +50,7 @@ def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the safety margin as a share of the deadline; 0 without other devices.  `factors` holds the fields of FleetFactors."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
-    margin: FloatArray = ((factors[3] + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
+    margin: FloatArray = ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
 
 

@@ -54,9 +54,9 @@ def test_a_decision_pays_for_the_time_that_others_lose() -> None:
 def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     """100 others have 300 requests in a deadline, so the crowd counts half.
 
-    At the 11th request the margin is 0.2 + (e - 1 + 1) / e deadlines.  The queues of device and edge cost 30 and 450 % more.
+    At the 11th request the margin is 0.1625 + 0.15 / 4 + (e - 1 + 1) / e deadlines.  The edge's queue costs 450 % more.
     """
-    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.2, first_margin=np.e - 1))
+    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1625, first_margin=np.e - 1))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0
@@ -67,7 +67,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     raw.contention = np.array([[0.0], [0.0], [0.0], [100.0], [11.0]])
     timeline = predictor.run(raw)
     device, uplink, edge = model.queue_factors
-    crowded = Predictor(replace(model, queue_factors=(1.3 * device, uplink, 5.5 * edge)))
+    crowded = Predictor(replace(model, queue_factors=(device, uplink, 5.5 * edge)))
     queues = crowded.compute_queue_cost(crowded.run(RawState(raw.matrix))) - alone
     chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (1.2 * 0.75)) / 2
     risk = 3 * chance * (model.mean("uplink_bytes")[:, None] > 0)

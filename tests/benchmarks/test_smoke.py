@@ -152,6 +152,13 @@ def test_fit_kills(run: Run) -> None:
     assert "federated" in run("fit_kills", JOB=job, KILLS={}, ARCHITECTURES=("federated",))
 
 
+def test_exits(run: Run) -> None:
+    for split in ("train", "t10k"):
+        Path(f"{split}-images-0.gz").write_bytes(gzip.compress(bytes(16) + bytes(range(28)) * 28 * 64))
+        Path(f"{split}-labels-0.gz").write_bytes(gzip.compress(bytes(8) + bytes(range(8)) * 8))
+    assert "| fitted |" in run("exits .")
+
+
 def test_fleets(run: Run) -> None:
     assert "generalist" in run("fleets tiny.toml --devices 2 --episodes 2")
 
