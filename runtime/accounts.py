@@ -75,7 +75,7 @@ class Accounts:
     in_time: float = 0.0
     """The share of requests that should meet their deadline; 0 for no such goal."""
     miss_debt: float = MOST_MISSES / 2
-    first_miss_debt: float = MOST_MISSES / 2
+    """A new device counts a miss ten times, until its requests show that it keeps the goal."""
     requests: Window = field(default_factory=Window)
     misses: Window = field(default_factory=Window)
     dear_misses: Window = field(default_factory=Window)
@@ -88,9 +88,6 @@ def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
     """Set the goals of the accounts, and return the accounts.  They are restarted only if the length of the period changes."""
     if goals.period_s != accounts.period_s:
         restart(accounts)
-    first_miss_debt = MOST_MISSES / 2 if goals.starts_careful else 0.0
-    if first_miss_debt != accounts.first_miss_debt:
-        accounts.miss_debt = accounts.first_miss_debt = first_miss_debt
     accounts.period_s = goals.period_s
     accounts.in_time = goals.in_time or 0.0
     accounts.traffic.limit = goals.traffic_bytes or 0.0
@@ -102,7 +99,7 @@ def restart(accounts: Accounts) -> None:
     """Forget the past, as at the start of an episode."""
     advance(accounts, 2 * accounts.period_s)
     accounts.slot_left = accounts.traffic.unknown_share = accounts.energy.unknown_share = 1.0
-    accounts.miss_debt = accounts.first_miss_debt
+    accounts.miss_debt = MOST_MISSES / 2
 
 
 def advance(accounts: Accounts, duration_s: float) -> None:

@@ -29,9 +29,6 @@ class Goals(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Modelled energy that a device may spend on requests in a period, above its idle power. Beyond it, the device refuses requests."""
     period_s: Positive = 30 * 86_400.0
     """The period of the budgets, and of the share in time. The default is 30 days."""
-    starts_careful: bool = True
-    """Whether a new device counts a miss ten times, until its requests show that it keeps `in_time`. At 99 %, that takes 2,000 of them.
-    Turn it off to compare policies in short episodes, which would otherwise show only this start."""
 
     @property
     def has_prices(self) -> bool:

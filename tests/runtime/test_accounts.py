@@ -53,15 +53,14 @@ def test_a_goal_is_at_risk_then_out_of_reach_and_met_again() -> None:
     assert states == [("met", 0), ("at risk", 78), ("out of reach", 99), ("out of reach", 0), ("met", 0)]
 
 
-@pytest.mark.parametrize(("starts_careful", "price"), [(True, 9), (False, 0)])
-def test_each_episode_begins_with_the_first_price(starts_careful: bool, price: float) -> None:
-    goals = Goals(in_time=0.99, starts_careful=starts_careful)
+def test_each_episode_begins_with_the_first_price() -> None:
+    goals = Goals(in_time=0.99)
     balance = accounts.set_goals(accounts.Accounts(), goals)
-    assert accounts.compute_prices(balance)[0] == price
+    assert accounts.compute_prices(balance)[0] == 9
     accounts.count_request(balance, True)
-    assert accounts.compute_prices(accounts.set_goals(balance, goals))[0] > price
+    assert accounts.compute_prices(accounts.set_goals(balance, goals))[0] > 9
     accounts.restart(balance)
-    assert accounts.compute_prices(balance)[0] == price
+    assert accounts.compute_prices(balance)[0] == 9
 
 
 def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
