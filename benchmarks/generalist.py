@@ -73,6 +73,7 @@ def main() -> None:
     parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
     parser.add_argument("--seeds", type=int, nargs="*", default=[], help="a training for each")
     parser.add_argument("--algo", choices=("ppo", "dqn"), default="ppo")
+    parser.add_argument("--worlds", nargs="+", help="names of the worlds; by default all")
     parser.add_argument("--objectives", choices=OBJECTIVES, nargs="+", default=list(OBJECTIVES))
     parser.add_argument("--devices", type=int, nargs="+", default=[1, 16])
     given = parser.parse_args()
@@ -80,8 +81,9 @@ def main() -> None:
     print(f"| {' | '.join(header)} |\n" + "|---" * len(header) + "|")
     with tempfile.TemporaryDirectory() as folder:
         rates = [write_uplinks(getattr(given, part), Path(folder, part)) for part in ("fit", "test")]
-        for num_devices, (name, world), objective in itertools.product(given.devices, load_worlds(given.table).items(), given.objectives):
-            fit, test = (on_uplink(make_case(world, objective, num_devices), rate) for rate in rates)
+        worlds = load_worlds(given.table)
+        for num_devices, name, objective in itertools.product(given.devices, given.worlds or worlds, given.objectives):
+            fit, test = (on_uplink(make_case(worlds[name], objective, num_devices), rate) for rate in rates)
             tuned = add_queue_factors(*fit)
             catalogue = build_catalogue_costs(tuned, fit.profile)
             sim = VectorSim(*test, NUM_CAMERAS // num_devices, decisions=catalogue.decisions, expected_error=True, pool_size=1)

@@ -24,8 +24,8 @@ OF_LATENCY = 1 / 3
 OF_DETOUR, LEAST_DETOUR = 0.2, 0.03
 """A delay of one deadline costs OF_DETOUR times the geometric mean of the prices of a miss and of a slow, wrong answer.
 That answer costs at least the share LEAST_DETOUR of a miss."""
-PER_ARRIVAL = 0.7
-"""That part grows by this share for each request that arrives while the present backlog lasts."""
+PER_ARRIVAL, MOST_ARRIVALS = 0.7, 1000.0
+"""That part grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.  The limit keeps it finite in float32."""
 OF_FULL_DEVICE = 0.3
 """Misses for a delay of one deadline on a device whose backlog reaches the deadline."""
 OF_EARNINGS = 0.45
@@ -64,7 +64,8 @@ class DelayPrice:
         per_miss = self._objective.miss + self._objective.error + goal_price
         deadline_s = np.maximum(state["deadline_s"], SHORTEST_S)
         backlogs_s = state.rows[_BACKLOGS]
-        per_s = factors * price_delay(self._objective, per_miss, deadline_s, backlogs_s / state["mean_gap_s"])
+        num_arriving = np.minimum(backlogs_s / state["mean_gap_s"], MOST_ARRIVALS)
+        per_s = factors * price_delay(self._objective, per_miss, deadline_s, num_arriving)
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
         if len(self._local_s):

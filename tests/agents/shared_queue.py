@@ -41,12 +41,13 @@ def costs(backlog: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 class SharedQueue(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
-    """N independent edges as a vector environment."""
+    """N edges as a vector environment.  `group_size` adjacent ones have the same arrivals."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
 
-    def __init__(self, num_envs: int) -> None:
+    def __init__(self, num_envs: int, group_size: int = 1) -> None:
         self.num_envs = num_envs
+        self.group_size = group_size
         self.single_action_space = spaces.Discrete(len(WORK))
         self.single_observation_space = spaces.Dict(
             {
@@ -64,13 +65,13 @@ class SharedQueue(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         """Empty the queues, and start each environment at another step of its episode."""
         super().reset(seed=seed)
         self._backlog[:] = 0
-        self._step[:] = self.np_random.integers(STEPS, size=self.num_envs)
+        self._step[:] = self.np_random.integers(STEPS, size=self.num_envs // self.group_size).repeat(self.group_size)
         return features(self._backlog), {}
 
     def step(self, actions: NDArray[np.int64]) -> tuple[FeatureDict, NDArray[Any], NDArray[np.bool_], NDArray[np.bool_], dict[str, Any]]:
         """Charge the request, queue its work, and let the time to the next one pass."""
         reward = -costs(self._backlog)[np.arange(self.num_envs), actions]
-        gap = self.np_random.choice(GAPS, self.num_envs)
+        gap = self.np_random.choice(GAPS, self.num_envs // self.group_size).repeat(self.group_size)
         self._backlog = np.maximum(np.minimum(self._backlog + WORK[actions], MAX_BACKLOG) - gap, 0)
         self._step += 1
         done = self._step >= STEPS

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from benchmarks.fleets import IgnoresOthers
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.training.configs import Algorithm
+from drlctl.agents.training.configs import Algorithm, DQNConfig
 from drlctl.agents.training.fleet import estimate_advantages
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
@@ -123,6 +123,7 @@ def test_advantages_follow_each_device() -> None:
 def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) -> None:
     scenario, profile = fleet("congested", 3, 20)
     options = {"algo": algo, "timesteps": 4000, "num_envs": 12, "num_held_out": 2, "num_evaluations": 2, "out_dir": tmp_path}
+    options["config"] = DQNConfig(learning_starts=500, batch_size=64, learning_rate=1e-3) if algo == "dqn" else None
 
     def interrupt(text: str, done: float) -> None:
         if done > 0:

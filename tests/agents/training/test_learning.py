@@ -7,7 +7,7 @@ import pytest
 import torch
 from stable_baselines3.common.base_class import BaseAlgorithm
 
-from drlctl.agents.training.algorithms import make_dqn, make_ppo
+from drlctl.agents.training.algorithms import PairedPPO, make_dqn, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -22,11 +22,13 @@ def _decisions(agent: BaseAlgorithm) -> np.ndarray:
 
 def _ppo(seed: int) -> BaseAlgorithm:
     config = PPOConfig(gamma=GAMMA, n_steps=16, batch_size=256, kappa=4.0)
-    return make_ppo(SB3VecEnv(SharedQueue(64)), config, PRIOR_INDEX, seed)
+    return make_ppo(SB3VecEnv(SharedQueue(64, group_size=8)), config, PRIOR_INDEX, seed, PairedPPO)
 
 
 def _dqn(seed: int) -> BaseAlgorithm:
-    config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000)
+    """The prior is poor here, so the agent explores more widely and learns faster than by default."""
+    bolder = {"exploration_sharpness": 10.0, "learning_rate": 1e-3, "batch_size": 256, "gradient_steps": 2}
+    config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000, **bolder)
     return make_dqn(scale_rewards(SharedQueue(64), config.reward_scale), config, PRIOR_INDEX, seed)
 
 

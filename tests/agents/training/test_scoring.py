@@ -29,7 +29,7 @@ def _ppo() -> BaseAlgorithm:
 
 
 def _dqn() -> BaseAlgorithm:
-    config = DQNConfig(buffer_size=500, learning_starts=20, batch_size=16)
+    config = DQNConfig(buffer_size=500, learning_starts=20, batch_size=16, exploration_sharpness=10.0)
     return make_dqn(SB3VecEnv(SharedQueue(4)), config, PRIOR_INDEX, seed=0)
 
 
