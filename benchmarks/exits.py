@@ -26,7 +26,7 @@ from drlctl.runtime.models.spec.zoo import FitSpec
 
 NUM_TRAINED, SIDE = 12_000, 28
 COSTS = (0.35, 0.68, 1.0)
-"""The share of the operations up to each exit."""
+"""The assumed share of the operations up to each exit: the three groups of blocks are about equal."""
 CHANGED = 0.01
 
 

@@ -17,7 +17,7 @@ from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 
 class PairedPPO(PPO):
-    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add no noise.
+    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add less noise.
 
     The environment's `group_size` says how many adjacent environments play the same episode.
     Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.

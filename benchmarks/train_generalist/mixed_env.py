@@ -12,6 +12,7 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
+from drlctl.agents.wrappers.tau_env import GROUP_SIZE
 from drlctl.envs.offload import FeatureDict
 
 
@@ -19,7 +20,7 @@ class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
     """Steps several parts together, and replaces each by a new one when its episodes end.  Missing candidates are masked."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
-    group_size = 8
+    group_size = GROUP_SIZE
     """Adjacent environments that play the same episode."""
 
     def __init__(self, source: Iterator[OffloadWrapper], num_parts: int, num_candidates: int) -> None:

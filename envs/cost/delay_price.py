@@ -4,9 +4,9 @@ A request that waits is slower, and may have to take a worse decision.  It seldo
 So the price of a second grows only with the root of the price of a miss, and with the number of requests that will meet the backlog.
 
 The device is the last resort of every request.  So its price grows with the full price of a miss as its backlog nears the deadline.
-But a second of the device never costs more than a share of what the device can earn in it.
+But that price has an upper limit, so that an overloaded device still computes requests that would otherwise be missed.
 
-The constants were fitted to the cost of the queue price in 110 simulated worlds, 24 of them on measured uplinks.
+The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from drlctl.envs.observation_batch import FloatArray
 
 OF_LATENCY = 1 / 3
 """Share of the price of latency."""
-OF_DETOUR, LEAST_DETOUR = 0.2, 0.03
-"""A delay of one deadline costs OF_DETOUR times the geometric mean of the prices of a miss and of a slow, wrong answer.
-That answer costs at least the share LEAST_DETOUR of a miss."""
+OF_WORSE_ANSWER, LEAST_WORSE_ANSWER = 0.2, 0.03
+"""A delay of one deadline costs OF_WORSE_ANSWER times the geometric mean of the prices of a miss and of a slow, wrong answer.
+The price of that answer includes the share LEAST_WORSE_ANSWER of a miss."""
 PER_ARRIVAL, MOST_ARRIVALS = 0.7, 1000.0
-"""That part grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.  The limit keeps it finite in float32."""
+"""That cost grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.  The limit keeps it finite in float32."""
 OF_FULL_DEVICE = 0.3
 """Misses for a delay of one deadline on a device whose backlog reaches the deadline."""
-OF_EARNINGS = 0.45
+OF_SAVING = 0.45
 """Highest price of the device's time, as a share of the cost that its best decision saves in that time against a miss."""
 SHORTEST_S = 1e-3
 _BACKLOGS = [INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")]
@@ -39,9 +39,9 @@ def price_delay(
 ) -> FloatArray:
     """[N] the price of a second that another request waits.  `per_miss`: the weights of a miss and an error, with the price of a goal."""
     deadline_s = np.maximum(deadline_s, SHORTEST_S)
-    detour = objective.latency_per_s * deadline_s + (objective.error + LEAST_DETOUR * per_miss)
-    of_detour = OF_DETOUR * np.sqrt(per_miss * detour) / deadline_s
-    per_s: FloatArray = OF_LATENCY * objective.latency_per_s + of_detour * (1 + PER_ARRIVAL * num_arriving)
+    slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_ANSWER * per_miss)
+    of_worse_answer = OF_WORSE_ANSWER * np.sqrt(per_miss * slow_and_wrong) / deadline_s
+    per_s: FloatArray = OF_LATENCY * objective.latency_per_s + of_worse_answer * (1 + PER_ARRIVAL * num_arriving)
     return per_s
 
 
@@ -69,7 +69,7 @@ class DelayPrice:
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
         if len(self._local_s):
-            earned_per_s = ((self._saved + goal_price) / self._local_s).max(axis=0)
-            np.minimum(of_device, self._device_s * (OF_EARNINGS * earned_per_s), out=of_device)
+            saved_per_s = ((self._saved + goal_price) / self._local_s).max(axis=0)
+            np.minimum(of_device, self._device_s * (OF_SAVING * saved_per_s), out=of_device)
         prices: FloatArray = of_device + imposed_s[1] * per_s[1] + imposed_s[2] * per_s[2]
         return prices

@@ -34,7 +34,7 @@ def observe(rate_per_s: float, backlog_s: float, deadline_s: float) -> RawState:
     return raw
 
 
-def test_a_second_costs_a_third_of_the_latency_and_a_share_of_a_detour() -> None:
+def test_a_second_costs_a_third_of_the_latency_and_a_share_of_a_worse_answer() -> None:
     """A miss costs 100, and a slow, wrong answer 3 * 4 + 1 + 3 = 16.  Their geometric mean is 40."""
     deadline_s = np.array([4.0])
     assert price_delay(WEIGHTS, 100.0, deadline_s) == pytest.approx(1 + 0.2 * 40 / 4)
@@ -49,9 +49,9 @@ def test_the_device_also_charges_misses_as_its_backlog_nears_the_deadline() -> N
 
 
 def test_an_overloaded_device_still_computes_what_would_otherwise_be_missed() -> None:
-    earned_per_s = ((3 * MODEL.deadline_s + 100 - MODEL.mean("expected_error"))[IS_LOCAL] / DEVICE_S[IS_LOCAL]).max()
+    saved_per_s = ((3 * MODEL.deadline_s + 100 - MODEL.mean("expected_error"))[IS_LOCAL] / DEVICE_S[IS_LOCAL]).max()
     prices = price_queues(MODEL, observe(5000.0, 0.05, 0.2))
-    np.testing.assert_allclose(prices, 0.45 * earned_per_s * DEVICE_S)
+    np.testing.assert_allclose(prices, 0.45 * saved_per_s * DEVICE_S)
     assert prices[IS_LOCAL].min() < 50
 
 
