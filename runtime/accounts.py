@@ -29,11 +29,15 @@ STEADY_PACE, CAREFUL_PACE, RESERVE_PACE = 0.9, 0.75, 6.0
 `STEADY_PACE` applies without the goal `in_time`, and `CAREFUL_PACE` with it.
 At the highest price of a miss, `RESERVE_PACE` times the budget's reserve is added to `CAREFUL_PACE`.
 """
-MOST_DEBT = 0.08
+MOST_DEBT = 0.04
 """The debt at which a price reaches its maximum, as a share of the budget."""
-BYTE_PRICE, JOULE_PRICE, PRICE_RANGE = 1e-9, 1e-4, 1e7
-"""The price scales of a byte and a joule.  A price is its scale times (`PRICE_RANGE` ** d - 1), for a relative debt d in 0..1."""
-AIMED_MISSES = 0.5
+BYTE_PRICE, BYTE_RANGE = 1e-9, 1e7
+"""A byte costs `BYTE_PRICE` times (`BYTE_RANGE` ** d - 1), for a relative debt d in 0..1."""
+JOULE_RANGE = 100.0
+"""The same range for a joule.  At its top, the energy of a request costs as much as a miss.  Above that, a device would prefer to miss."""
+NEW_SHARE = 0.01
+"""The weight of the newest request in the mean energy of a request."""
+AIMED_MISSES = 0.25
 """A device aims at this share of the allowed misses, because they come in bursts."""
 MOST_MISSES, MISS_RANGE = 20.0, 100.0
 """`MOST_MISSES` is the largest debt, in misses.  At that debt, a miss costs `MISS_RANGE` times its usual cost."""
@@ -74,14 +78,15 @@ class Accounts:
     """The share of the newest slot that is still to come."""
     in_time: float = 0.0
     """The share of requests that should meet their deadline; 0 for no such goal."""
-    miss_debt: float = MOST_MISSES / 2
-    """A new device counts a miss ten times, until its requests show that it keeps the goal."""
+    miss_debt: float = 0.0
     requests: Window = field(default_factory=Window)
     misses: Window = field(default_factory=Window)
     dear_misses: Window = field(default_factory=Window)
     """The misses that occurred although the price of a miss was near its maximum."""
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
+    request_joules: float = 0.0
+    """The recent mean energy of an answered request; 0 before the first one."""
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
@@ -99,7 +104,7 @@ def restart(accounts: Accounts) -> None:
     """Forget the past, as at the start of an episode."""
     advance(accounts, 2 * accounts.period_s)
     accounts.slot_left = accounts.traffic.unknown_share = accounts.energy.unknown_share = 1.0
-    accounts.miss_debt = MOST_MISSES / 2
+    accounts.miss_debt = accounts.request_joules = 0.0
 
 
 def advance(accounts: Accounts, duration_s: float) -> None:
@@ -155,6 +160,14 @@ def spend(budget: Budget, amount: float) -> None:
         _add(budget.spent, amount)
 
 
+def charge_energy(accounts: Accounts, joules: float, is_answered: bool) -> None:
+    """Charge the energy of a request that has ended."""
+    spend(accounts.energy, joules)
+    if is_answered:
+        share = NEW_SHARE if accounts.request_joules else 1.0
+        accounts.request_joules += share * (joules - accounts.request_joules)
+
+
 def estimate_traffic(payload_bytes: float) -> float:
     """The bytes that a message with this payload causes in both directions."""
     return PACKET_FACTOR * payload_bytes + MESSAGE_BYTES
@@ -189,11 +202,11 @@ def is_used_up(budget: Budget) -> bool:
 
 def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
     """The prices of a miss, a byte and a joule."""
-    return (
-        MISS_RANGE ** (accounts.miss_debt / MOST_MISSES) - 1 if accounts.in_time else 0.0,
-        BYTE_PRICE * (PRICE_RANGE ** measure_debt(accounts.traffic) - 1),
-        JOULE_PRICE * (PRICE_RANGE ** measure_debt(accounts.energy) - 1),
-    )
+    miss_factor = MISS_RANGE ** (accounts.miss_debt / MOST_MISSES) if accounts.in_time else 1.0
+    per_byte = BYTE_PRICE * (BYTE_RANGE ** measure_debt(accounts.traffic) - 1)
+    per_request = miss_factor * (JOULE_RANGE ** measure_debt(accounts.energy) - 1) / JOULE_RANGE
+    per_joule = per_request / accounts.request_joules if accounts.request_joules > 0 else 0.0
+    return miss_factor - 1, per_byte, per_joule
 
 
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:

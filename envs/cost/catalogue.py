@@ -29,7 +29,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.accounts import BYTE_PRICE, JOULE_PRICE, MISS_RANGE, PRICE_RANGE
+from drlctl.runtime.accounts import BYTE_PRICE, BYTE_RANGE, MISS_RANGE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -50,6 +50,8 @@ _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
 """Slowdown factors of device, edge and cloud that a catalogue for unknown machines covers."""
 _LARGER_FILES = (1.0, 10.0, 100.0)
 """Factors by which an application's picture files may be larger than the model's examples."""
+_FEW_JOULES = 0.1
+"""The energy of a frugal request, which gives the highest sampled price of a joule."""
 _UNREACHABLE_COST = 1e9
 TINY_COST = 1e-9
 
@@ -200,8 +202,8 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
     per_s = prices.per_s.astype(np.float32)
     predictor = Predictor(cost_model, np.float32)
     if cost_model.has_prices:
-        highest = np.array([[MISS_RANGE], [BYTE_PRICE * PRICE_RANGE], [JOULE_PRICE * PRICE_RANGE]])
-        raw.prices = highest / _draw_log_uniform(rng, 1.0, PRICE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
+        highest = np.array([[MISS_RANGE], [BYTE_PRICE * BYTE_RANGE], [MISS_RANGE / _FEW_JOULES]])
+        raw.prices = highest / _draw_log_uniform(rng, 1.0, BYTE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
     shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
     firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]

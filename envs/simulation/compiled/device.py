@@ -333,7 +333,7 @@ def add_ended(world: World, request: SimulatedRequest) -> None:
     """Charge a request, and keep it until the caller takes its outcome."""
     env = world.env
     balance = hops.update_accounts(world, request.nodes[DEVICE])
-    accounts.spend(balance.energy, request.joules)
+    accounts.charge_energy(balance, request.joules, request.is_answered)
     accounts.count_request(balance, not request.is_answered)
     request.following = env.first_ended
     env.first_ended = request.place

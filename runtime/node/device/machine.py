@@ -469,7 +469,7 @@ class DeviceMachine:
     def _count(self, request_id: int, outcome: messages.Outcome, request: DeviceRequest | None = None) -> None:
         """Charge and report an ended request. On a site, the misses of an experiment are not the application's."""
         client = self.node.clients.get(extract_client(request_id))
-        accounts.spend(self.ledger.balance.energy, outcome.energy_joules)
+        accounts.charge_energy(self.ledger.balance, outcome.energy_joules, outcome.status == "ok")
         if outcome.status != "bad_input" and not (client and client.has_episode and self.node.releases.present.ref):
             accounts.count_request(self.ledger.balance, outcome.status != "ok")
         self.decider.record_outcome(request_id, outcome, request)
