@@ -67,9 +67,11 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
 
     Raises InvalidInput if one of the user's cannot be imported.
     """
+    # A name may have a rule for tau after a comma, as in "greedy, adaptive tau".
     policies = sorted({name.partition(", ")[0] for name in names})
     if any(":" in name for name in policies):
         import_from_here()
+    # A name with a space is a tuned rule with its constants (agents/heuristics/tuned.py).
     own = {name: find_factory(name) for name in policies if ":" in name or " " in name or name.endswith(AGENT_SUFFIX)}
     return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*list_installed_policies(), *own)}
 

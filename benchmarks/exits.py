@@ -3,7 +3,7 @@
     python -m benchmarks.exits FASHION_MNIST
 
 FASHION_MNIST is the folder with the four files of that data set.  Both ways have the same residual network and the same two places.
-Thresholds are calibrated on one half of the test pictures, and judged on the other.  It takes about three minutes.
+Thresholds are calibrated on one half of the test pictures, and judged on the other.  It takes about five minutes.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.flop_counter import FlopCounterMode
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
@@ -25,8 +26,6 @@ from drlctl.runtime.models.networks.resnet import ResNet
 from drlctl.runtime.models.spec.zoo import FitSpec
 
 NUM_TRAINED, SIDE = 12_000, 28
-COSTS = (0.35, 0.68, 1.0)
-"""The assumed share of the operations up to each exit: the three groups of blocks are about equal."""
 CHANGED = 0.01
 
 
@@ -51,14 +50,25 @@ def observe(whole: nn.Module, network: ResNet, examples: Examples) -> tuple[np.n
     return logits, features
 
 
-def describe(logits: np.ndarray, labels: np.ndarray) -> str:
+def measure_costs(whole: nn.Module, network: ResNet, examples: Examples) -> list[float]:
+    """The share of the operations up to each exit."""
+    done: list[int] = []
+    with FlopCounterMode(display=False) as counter:
+        hooks = [head.register_forward_pre_hook(lambda *_: done.append(counter.get_total_flops())) for head in network.exits]
+        whole(torch.from_numpy(examples.array[0]))
+    for hook in hooks:
+        hook.remove()
+    return [flops / done[-1] for flops in done]
+
+
+def describe(logits: np.ndarray, labels: np.ndarray, costs: list[float]) -> str:
     half = len(labels) // 2
     entropies, answers = compute_normalised_entropy(logits), logits.argmax(axis=2)
-    thresholds = calibrate_thresholds(entropies[:, :half], (answers == answers[-1])[:, :half], COSTS, CHANGED)
+    thresholds = calibrate_thresholds(entropies[:, :half], (answers == answers[-1])[:, :half], costs, CHANGED)
     taken = take_exits(entropies[:, half:], thresholds)
     given = answers[taken, np.arange(half, len(labels))]
     accuracies = ", ".join(f"{share:.1%}" for share in (answers == labels).mean(axis=1))
-    return f"{accuracies} | {1 - np.take(COSTS, taken).mean():.1%} | {(given != answers[-1, half:]).mean():.1%}"
+    return f"{accuracies} | {1 - np.take(costs, taken).mean():.1%} | {(given != answers[-1, half:]).mean():.1%}"
 
 
 def main() -> None:
@@ -68,7 +78,7 @@ def main() -> None:
     train = read_examples(folder, "train").select_rows(slice(NUM_TRAINED))
     test = read_examples(folder, "t10k").select_rows(slice(6000))
     print("| seed | exits | accuracy of each | operations saved | answers changed |\n" + "|---" * 5 + "|")
-    for seed in range(2):
+    for seed in range(3):
         for way, exit_weights in {"trained": (1.0, 1.0, 1.0), "fitted": (0.0, 0.0, 1.0)}.items():
             with use_seed(seed):
                 network = ResNet(channels=1, num_classes=10, blocks=2, width=1.0)
@@ -79,7 +89,7 @@ def main() -> None:
                 seen_logits, seen_features = observe(whole, network, train.select_rows(slice(MAX_FITTED)))
                 heads = [_fit_head(values, seen_logits[-1]) for values in seen_features]
                 logits[:-1] = [values @ head.weight + head.bias for values, head in zip(features, heads, strict=True)]
-            print(f"| {seed} | {way} | {describe(logits, test.labels)} |", flush=True)
+            print(f"| {seed} | {way} | {describe(logits, test.labels, measure_costs(whole, network, test))} |", flush=True)
 
 
 if __name__ == "__main__":

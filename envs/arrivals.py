@@ -20,12 +20,14 @@ BURST_REQUESTS = 32
 
 
 def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
-    """float64 [count]: a device's arrivals from a random line of the file on, which repeats. The whole file would have this mean rate.
+    """float64 [count]: the arrival times of a device.  The replay starts at a random line of the file, and wraps around at its end.
 
+    All gaps are scaled by one factor, so that their mean over the whole file is 1 / `rate_per_s`.
     For one seed, the file's devices begin equally long before their last arrivals.  So they keep the busy times that they share.
     Raises InvalidConfig for a file that cannot be read, or that has no two different times.
     """
     of_devices = _read_relative_gaps(path)
+    # A scenario may have more devices than the file.  Each further turn through the file's devices draws another start.
     turn, place = divmod(device, len(of_devices))
     longest = max(of_devices, key=np.sum)
     before_end = longest[np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest)) :].sum()

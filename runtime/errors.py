@@ -10,6 +10,7 @@
     |   |   `-- MissingFile                  missing or corrupt file of a model; it can be fetched
     |   |-- InvalidModel                 a network that cannot be imported, exported or cut
     |   |-- InvalidBundle                corrupt policy bundle, or one for another catalogue
+    |   |-- InvalidRelease               a release that is damaged, not trusted, or does not fit the site
     |   |-- InvalidCheckpoint            corrupt training state, or one of another model
     |   |-- InvalidProfile               corrupt profile file, or one of another model
     |   |   `-- InvalidTable                 table of measurements without what a profile needs

@@ -9,6 +9,7 @@ import msgspec
 UPGRADE = "upgrade drlctl"
 """The beginning of every error about versions of drlctl."""
 _UNKNOWN = object()
+"""Stands for the decoded value of a field that this version does not have."""
 
 
 def has_unknown_name(error: Exception) -> bool:
@@ -22,6 +23,7 @@ def find_unknown_fields(value: object, written: object, skipped: Collection[str]
     `value` was decoded from the JSON whose plain form is `written`. An empty field, such as null or 0, means what its absence did, and does
     not count. Nor does anything in or below the fields with the `skipped` names.
     """
+    # Each of `parts` is (name, decoded value, written value).
     if isinstance(value, msgspec.Struct) and isinstance(written, dict):
         known = dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
         known[value.__struct_config__.tag_field or ""] = None

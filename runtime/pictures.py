@@ -2,6 +2,9 @@
 
 Training, profiles, clients and nodes all read pictures here.  They are rotated by their EXIF orientation, and transparent parts become
 white.  Channels of 16 bits are reduced to 8.
+
+`read_picture` decodes one file.  A `Frame` is the size of a network's input, with a `PictureSpec` that says how a picture is cropped,
+stretched or padded to that size.  `decode_picture` does both, and returns the uint8 tensor [1, C, H, W] that a network takes.
 """
 
 from __future__ import annotations
@@ -247,7 +250,7 @@ def _resize_like_opencv(values: np.ndarray, size: tuple[int, int], box: tuple[fl
     resized = np.empty((size[1], size[0] * channels), np.uint8)
     for top in range(0, size[1], _BAND_ROWS):
         band = slice(top, top + _BAND_ROWS)
-        quarters = 2
+        quarters = 2  # in quarters of a level; it starts at half a level, so that the last shift rounds
         for indices, row_weights in rows:
             line = sum(lines[indices[band]].take(places, 1) * weights for places, weights in columns)
             quarters += ((line >> 4) * row_weights[band, None]) >> 16
@@ -299,6 +302,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
 
     Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`.
     """
+    # A plain JPEG file takes a shortcut (plain_jpeg.py), unless half of its resolution is enough, which `Frame.reduce` can exploit.
     size = _find_plain_size(source, max_pixels)
     if (
         size is not None
@@ -315,7 +319,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
             frame.reduce(image)
         decoded_size = image.size
         _turn_upright(image)
-        if image.size != decoded_size:
+        if image.size != decoded_size:  # it was turned by a quarter
             full_size = full_size[::-1]
         shown = _as_shown(image, image.format)
         if frame is None:

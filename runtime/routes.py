@@ -5,6 +5,10 @@
 
 A device chooses the route first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works with any number
 of edges, and an edge that joins needs no training. On the direct route, the policy sees the cloud as the edge, with nothing above it.
+
+A device with several routes calls `score` for each usable one, takes the lowest, and calls `note_choice` (runtime/node/device/routes.py).
+`note_request` keeps the averages of the offloaded requests. The rules estimate times for such a usual request.
+
 The compiled simulator compiles this module.
 """
 
@@ -26,7 +30,10 @@ HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTING
 SMOOTHING = 0.1
 """Weight of the latest request in a moving average."""
 OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
-"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. Other values near them changed the cost by less than 2 %."""
+"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. Other values near them changed the cost by less than 2 %.
+
+The first two weigh the delay that a request causes to other devices' jobs and to the device's own. DISTRUST shrinks a reported backlog
+as `Router.crowd` grows. SPREAD scales the random term."""
 MOST_CLOUD_SHARE = 0.5
 """Cap on the cloud's weight in a route's price, so that a device that has used only the cloud still finds a good edge again."""
 
@@ -146,6 +153,7 @@ def note_choice(router: Router, route: Route) -> None:
 
 
 def _smooth(mean: float, value: float) -> float:
+    """A moving average that skips values of 0, and starts at the first other value."""
     if mean and value:
         return mean + SMOOTHING * (value - mean)
     return max(mean, value)
@@ -153,11 +161,11 @@ def _smooth(mean: float, value: float) -> float:
 
 def score(router: Router, route: Route, index: int, num_routes: int) -> float:
     """A route's score. The rule takes the lowest, and the first of equal ones. `index`: its place among the `num_routes` usable routes."""
-    age = route.last_turn / (router.turn + 1)
+    recency = route.last_turn / (router.turn + 1)  # below 1, and lowest for the route that has been unused for longest
     if router.rule == ROUND_ROBIN:
-        return age
+        return recency
     if router.rule == LEAST_OUTSTANDING:
-        return route.num_own + age
+        return route.num_own + recency
     if router.rule == TWO_CHOICES:
         if _is_drawn(router, index, num_routes):
             return _estimate_answer_s(route, router.usual)
@@ -199,11 +207,13 @@ def _score_price_s(router: Router, route: Route, index: int) -> float:
     wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
     imposed_s = work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
     on_edge_s = arrives_s + wait_s + work_s + imposed_s
+    # An edge that does not reach the cloud gets twice its own time for the requests that would go there.
     in_cloud_s = on_edge_s if route.is_direct else 2 * on_edge_s
     if route.reaches_cloud:
         in_cloud_s = estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
+    # Gumbel's trick: the route with the lowest log(-log(chance)) - log(weight) is drawn with a probability in proportion to its weight.
     chance = max(hash_to_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
-    drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)  # Gumbel's trick
+    drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
     return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * drawn

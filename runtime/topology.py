@@ -1,4 +1,10 @@
-"""The topology: nodes and links, their speeds, and which of them are emulated."""
+"""The topology: nodes and links, their speeds, and which of them are emulated. It is the table `[topology]` of a scenario.
+
+    device --- uplink --- edge --- wan --- cloud
+
+Start reading at `Topology`. It has a `TierConfig` for the usual machine of each tier, and a `LinkConfig` for the usual uplink and wan.
+A `DeviceGroup` or `EdgeGroup` gives some nodes a name, and says how they differ from the usual machine.
+"""
 
 from __future__ import annotations
 
@@ -252,6 +258,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
 
     def _count_named(self, key: str, groups: Mapping[str, NodeGroup]) -> None:
+        """Set `num_devices` or `num_edges` to the number of nodes in the groups, if there are any. `key`: "devices" or "edges"."""
         if groups:
             number = sum(group.count for group in groups.values())
             given = getattr(self, f"num_{key}")

@@ -1,4 +1,8 @@
-"""Frames of video files, network streams and cameras, decoded with PyAV (the extra `video`)."""
+"""Frames of video files, network streams and cameras, decoded with PyAV (the extra `video`).
+
+`read_frames` yields every frame of a source.  `follow_frames` also suits a live source: it drops the frames for which the caller is
+too slow, and opens a lost source again.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +106,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
                 for frame in frames:
                     at_s = frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
                     first_s = at_s if first_s is None else first_s
-                    yield VideoFrame(number, at_s - first_s, _show(frame, float(track.sample_aspect_ratio or 1)), is_live)
+                    yield VideoFrame(number, at_s - first_s, _convert_frame(frame, float(track.sample_aspect_ratio or 1)), is_live)
                     number += 1
     except (av.FFmpegError, OSError) as exc:  # its own text has the password
         raise InvalidDataset(f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}") from None
@@ -185,7 +189,7 @@ def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: th
         frames = read_frames(source)
 
 
-def _show(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
+def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
     """The pixels, stretched, turned and mirrored as a player shows them.
 
     The display matrix moves (x, y) to (a x + c y, b x + d y).  Source: libavutil/display.h of FFmpeg.
@@ -245,6 +249,7 @@ def _read_packets(source: str, container: InputContainer, track: av.VideoStream)
         return True, packets
     if (container.size or 0) > 0:
         return False, packets
+    # HTTP without a length: a recording arrives much faster than it plays, and a live stream cannot.
     until_s = time.monotonic() + TRIAL_S
     tried = []
     video_s, num_bytes = 0.0, 0

@@ -1,6 +1,7 @@
 """Bandits: rules that learn from outcomes which decisions are good, and begin anew in every episode.
 
-Both keep a linear estimate x'theta with its uncertainty, sqrt(x' A^-1 x), and prefer decisions that may be better than they look:
+Both describe a decision by a vector x, its context.  Ridge regression gives an estimate x'theta with the uncertainty sqrt(x' A^-1 x),
+where A is the ridge plus the sum of x x' so far.  They subtract the uncertainty, and so try decisions that may be better than they look:
 
     linucb       queue price + learned correction of the predicted cost - alpha * uncertainty, over the learned policy's candidates.
                  x is the features of the candidate.
@@ -68,7 +69,10 @@ class Bandit:
         """Request id -> index of the decision, its context, and the known part of its value."""
 
     def take(self, observation: Observation, values: FloatArray, allowed: FloatArray, xs: FloatArray, known: FloatArray) -> Decision:
-        """Choose the allowed decision with the least of `values` [D], and remember its context."""
+        """Choose the allowed decision with the least of `values` [D], and remember its context.
+
+        `xs` [D, size]: the contexts.  `known` [D]: the part of the outcome that is predicted.  `observe` learns only the rest.
+        """
         best = int(np.where(allowed, values, np.inf).argmin())
         if not (allowed[best] and np.isfinite(values[best])):
             raise NoDecision(f"{self.name} has no allowed decision for request {observation.request_id}")
@@ -112,8 +116,11 @@ class MuLinUCB(Bandit):
     NOISE = 0.05
     DELTA = 0.1
     HORIZON = 200
+    """The first guess of an episode's number of requests.  The guess doubles whenever the episode is longer."""
     MU = 0.25
+    """Every horizon^MU requests, rounded up, one must leave the device if it can."""
     IMPORTANCE = 0.2
+    """L in the formula above: the weight of a frame, which is the same for all requests here."""
 
     def __init__(self, decisions: CostModel) -> None:
         last = len(decisions.exit_ends) - 1

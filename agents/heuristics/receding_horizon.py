@@ -34,7 +34,9 @@ class RecedingHorizon(Rule):
         num_decisions = len(self.decisions)
         total = np.array(self.predictor.run(raw).cost)
         later = RawState(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
+        # `later` has only the matrix.  So later requests have the usual machines and inputs, and no prices of goals or privacy limit.
         later.deadline_s = self.cost_model.deadline_s
+        # An overdue acknowledgement counts as further bytes on the uplink, so that it drains like a queue.
         later.uplink_outstanding_bytes += later.uplink_overdue_s * later.uplink_rate_bytes_per_s
         later.uplink_overdue_s = 0.0
         gap_s = 1 / np.maximum(later.arrival_rate_per_s, LEAST_RATE_PER_S)

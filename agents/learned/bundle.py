@@ -3,6 +3,9 @@
 A bundle is data, and loading it runs no code.  The manifest contains the network's shape, the cost model of the candidate decisions
 (the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
 finiteness of the tensors, and raises InvalidBundle if any is wrong.
+
+`save_bundle` is `pack_bundle`, which computes digests and files, and then a write.  `load_bundle` is `read_bundle` and then `open_bundle`,
+which verifies files in memory.  `BundlePolicy` (policy.py) decides with a loaded bundle.
 """
 
 from __future__ import annotations
@@ -290,6 +293,7 @@ def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
         tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
         feature_schema=get_schema(manifest.cost_model),
     )
+    # All weights are 0, and kappa is 1.  So the scores follow the prior cost alone (network.py).
     arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _list_tensor_shapes(manifest).items()}
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
@@ -334,6 +338,7 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
+    # `load_s` and `relieves_overload` occur only in older bundles.  They and the provenance are no sign of a newer drlctl.
     if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s", "relieves_overload"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
     digest = _hash_manifest(msgspec.structs.replace(manifest, digest=""), written)

@@ -4,6 +4,8 @@
     hidden_2[k] = act(hidden_1[k] @ hidden_weight.T + hidden_bias)
     logit[k]    = hidden_2[k] @ output_weight - kappa * root(prior_cost[k])      masked: MASKED_LOGIT
 
+A decision's `prior_cost` is its queue price above the best one's, and `kappa` is its learned weight.  With an `output_weight` of 0, the
+scorer therefore ranks the candidates as the queue price does.
 `root` is the square root with the argument's sign.  It enlarges the small differences between good candidates, and shrinks large ones.
 The first layer's product with the state is computed once for all K candidates.  `agents/training/scoring.py` is the same function in torch.
 """
@@ -69,7 +71,7 @@ class ScoringNetwork:
         self._hidden_weight = np.ascontiguousarray(arrays["hidden_weight"].T)
         self._hidden_bias = arrays["hidden_bias"].copy()
         self._output_weight = arrays["output_weight"].copy()
-        self._greed = np.float32(float(arrays["kappa"]))
+        self._kappa = np.float32(float(arrays["kappa"]))
         self._activate: np.ufunc | None = np.tanh if shape.activation == "tanh" else None
         self._work = self._allocate(1)
         self._zeros = np.zeros_like(self._work[0])
@@ -86,7 +88,7 @@ class ScoringNetwork:
         np.matmul(first, self._hidden_weight, out=second)
         np.add(second, self._hidden_bias, out=second)
         self._apply_activation(second)
-        scores = second @ self._output_weight - self._greed * candidates[:, self.shape.prior_index]
+        scores = second @ self._output_weight - self._kappa * candidates[:, self.shape.prior_index]
         scores[mask == 0] = MASKED_LOGIT
         return scores
 
@@ -100,7 +102,7 @@ class ScoringNetwork:
         second = first @ self._hidden_weight
         second += self._hidden_bias
         self._apply_activation(second)
-        scores = (second @ self._output_weight - self._greed * rows[:, self.shape.prior_index]).reshape(mask.shape)
+        scores = (second @ self._output_weight - self._kappa * rows[:, self.shape.prior_index]).reshape(mask.shape)
         scores[mask == 0] = MASKED_LOGIT
         return scores
 

@@ -27,7 +27,8 @@ from stable_baselines3.common.policies import ActorCriticPolicy
 from stable_baselines3.common.vec_env import VecEnv
 
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, standardise
-from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
+from drlctl.agents.wrappers.groups import GROUP_SIZE
+from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 NUM_MINIBATCHES = 4

@@ -31,9 +31,10 @@ from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, apply_best_fixed_tau, evaluate_references
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.device_steps import DeviceSteps
+from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
-from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
+from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
 from drlctl.envs.cost.model import CostModel

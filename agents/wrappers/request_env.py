@@ -10,6 +10,7 @@ from gymnasium.vector import VectorEnv
 from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
+from drlctl.agents.wrappers.groups import draw_group_seeds
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.offload import FeatureDict
@@ -42,8 +43,7 @@ class RequestEnv(OffloadWrapper):
         """Start N episodes with seeds drawn from `seed`, or the next N if it is None.  Other seeds give other episodes, even seed + 1."""
         if seed is not None:
             self.np_random = np.random.default_rng([seed, _SALT])
-        drawn: Any = self.np_random.integers(2**32, size=self.num_envs // self.group_size).repeat(self.group_size).tolist()
-        features, infos = super().reset(seed=drawn, options=options)
+        features, infos = super().reset(seed=draw_group_seeds(self.np_random, self.num_envs, self.group_size), options=options)
         return _drop_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:

@@ -2,7 +2,6 @@
 
 A trained policy decides the requests.  Environments form groups that all run the same episode, with the same arrivals and links, so that
 their rewards differ only by their taus (agents/training/tau_ppo.py).
-Source: Glasserman, Yao, "Some guidelines and guarantees for common random numbers", Management Science 1992.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from numpy.typing import NDArray
 
 from drlctl.agents.policy import TauRule
 from drlctl.agents.tuning.held_out import Chooser
+from drlctl.agents.wrappers.groups import GROUP_SIZE, draw_group_seeds
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.features.encoder import Features
 from drlctl.envs.observation_batch import JOB_ROW
@@ -23,7 +23,6 @@ from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidConfig
 
-GROUP_SIZE = 8
 _SALT = 0x7A5
 
 
@@ -68,8 +67,7 @@ class TauEnv(OffloadWrapper):
         """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
         if seed is not None:
             self._rng = np.random.default_rng([seed, _SALT])
-        drawn: Any = np.repeat(self._rng.integers(2**32, size=self.num_envs // GROUP_SIZE), GROUP_SIZE).tolist()
-        features, infos = super().reset(seed=drawn, options=options)
+        features, infos = super().reset(seed=draw_group_seeds(self._rng, self.num_envs), options=options)
         return self._select_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:

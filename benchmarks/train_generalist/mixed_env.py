@@ -11,8 +11,8 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
+from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
-from drlctl.agents.wrappers.tau_env import GROUP_SIZE
 from drlctl.envs.offload import FeatureDict
 
 

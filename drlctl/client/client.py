@@ -121,11 +121,11 @@ class Client:
             else:
                 newer = self._submitter.follow(options, reply.result()[0])
                 if newer is not None and _is_refused(reply.result()) and num_repeats < MAX_REPEATS:
-                    newer.result()
+                    newer.result()  # wait for the new version's description; the request is then sent again
                     num_repeats += 1
                     num_sent -= 1
                 else:
-                    num_repeats *= _is_refused(reply.result())
+                    num_repeats *= _is_refused(reply.result())  # back to 0 once the device takes an input
                     num_ended += 1
                     yield reply.result()[0]
             if (asking := self._submitter.model(options)).done() and asking.result() is not model:

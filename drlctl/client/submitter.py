@@ -1,4 +1,11 @@
-"""Submission of a client's requests: their options, their preparation for a model, and the connection to the device."""
+"""Submission of a client's requests: their options, their preparation for a model, and the connection to the device.
+
+`Client` and `AsyncClient` (client.py) take these steps of a Submitter for each request:
+    model      get the description of the model, from the cache or from the device
+    prepare    turn the caller's data into the tensors of that version of the model
+    send       pass the request to the device
+    follow     note the deadline and the version that the outcome names, because a release may have changed them
+"""
 
 from __future__ import annotations
 
@@ -160,12 +167,14 @@ class Submitter:
         self._models: dict[str, ServedModel] = {}
         """The model descriptions, by the name that callers give."""
         self._versions: dict[str, ServedModel] = {}
-        """The latest descriptions, by version.  It is replaced as a whole."""
+        """The latest descriptions, by version.  Only a new dict adds or removes versions, so other threads may iterate over it."""
         self._asked_at_s = 0.0
         self._asking: dict[str, Future[ServedModel]] = {}
+        """The queries that are under way, by the name that callers give."""
         self._connection: Multiplexer | LocalLink | None = None
         self._connecting = threading.Lock()
         self._pid = 0
+        """The process that has opened the socket; 0 if there is none."""
         self._is_closed = False
 
     def use_link(self, local: LocalLink) -> None:
@@ -183,13 +192,13 @@ class Submitter:
             raise InvalidInput("this client was connected before the process forked; make a client in each process")
         name = options.get("model", "")
         if (known := self._models.get(name)) is None or self._may_have_changed(known):
-            return self._ask_aside(name)
+            return self._ask_in_thread(name)
         if version := options.get("version"):
             named = self._versions.get(version)
             if named is not None and named.manifest.model == known.manifest.model:
                 return _wrap_in_future(named)
         if (fresh or version) and self._may_ask_again:
-            return self._ask_aside(name)
+            return self._ask_in_thread(name)
         return _wrap_in_future(known)
 
     @property
@@ -213,7 +222,7 @@ class Submitter:
                     with suppress(InvalidInput):
                         return _prepare(data, options, other, began_at_s)
             if self._may_ask_again:
-                self._ask_aside(options.get("model", ""))
+                self._ask_in_thread(options.get("model", ""))
             raise
 
     def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
@@ -226,7 +235,7 @@ class Submitter:
             return None
         name = options.get("model", "")
         if (known := self._versions.get(outcome.next_version)) is None:
-            return self._ask_aside(name)
+            return self._ask_in_thread(name)
         self._models[name] = known
         return _wrap_in_future(known)
 
@@ -236,13 +245,13 @@ class Submitter:
                 if model.deadline_s != deadline_s:
                     known[key] = model._replace(deadline_s=deadline_s)
 
-    def _ask_aside(self, name: str) -> Future[ServedModel]:
+    def _ask_in_thread(self, name: str) -> Future[ServedModel]:
         future: Future[ServedModel] = Future()
         future.set_running_or_notify_cancel()
         asking = self._asking.setdefault(name, future)
         if asking is future:
             self._asked_at_s = time.monotonic()
-            threading.Thread(target=self._learn, args=(name,), name="drlctl models", daemon=True).start()
+            threading.Thread(target=self._refresh_model, args=(name,), name="drlctl models", daemon=True).start()
         return asking
 
     @property
@@ -265,7 +274,7 @@ class Submitter:
         assert self._connection is not None, "it was made before the model was known"
         return self._connection.is_connected and self._connection.num_breaks != model.num_breaks
 
-    def _learn(self, name: str) -> None:
+    def _refresh_model(self, name: str) -> None:
         try:
             known = self._models.get(name)
             model = self._ask(known.manifest.model if known is not None else name)

@@ -1,4 +1,9 @@
-"""`drlctl evaluate`."""
+"""`drlctl evaluate`: compare policies.  The command has three branches, each with a module in workflows/comparison/.
+
+--site        in the simulator of a site, and on its machines unless --simulated is given too (on_site.py)
+by default    live, on new nodes on this host (evaluation.py)
+--simulated   in the simulator, for one scenario or several (simulation.py)
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
 
 NUM_EPISODES = 200
 LIVE_KEYS = ("evaluation.", "objective.", "workload.deadline_s", "workload.rate_per_s", "workload.burst_rate_per_s")
+"""Beginnings of the only keys that --set may change when the policies run on a site's machines."""
 
 
 def command(

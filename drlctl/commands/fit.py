@@ -1,4 +1,8 @@
-"""`drlctl fit`."""
+"""`drlctl fit`: train a network on the nodes.
+
+The command turns its options into settings (fit_options.py).  It then resumes a run, trains on the machines of a site, or starts
+nodes on this host (workflows/jobs/fitting.py).  Last, it builds the new version of the model, and with --release rolls it out.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The training job that the options of `drlctl fit` describe, and refusals of options that would have no effect."""
+"""Turn the options of `drlctl fit` into the scenario of a training job, and refuse options that would have no effect.
+
+An option about the job first becomes a `--set` setting: `--rounds 5` becomes `fit.rounds=5`.  `load_job_scenario` applies the settings
+to a scenario, for nodes on this host.  `load_site_job` applies them on top of the [fit] table of a site.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
     "fit.labels_stay": ("--architecture split", lambda job: job.architecture == "split"),
     "fit.peers": ("--architecture gossip", lambda job: job.architecture == "gossip"),
 }
-"""Key -> the setting that it needs, and whether a job has it."""
+"""Key -> (the option or setting without which the key has no effect, a test whether a job has that option or setting)."""
 
 AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
 """Options that may also be given for a finished run."""
@@ -177,7 +181,7 @@ def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
 
 
 def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
-    """Raise a usage error for options that another given option makes ineffective, whatever the job is."""
+    """Raise a usage error for options that exclude each other.  `given`: the command's parameters that were on the command line."""
     if "resume" in given:
         refuse_beside(
             "--resume",
@@ -193,7 +197,7 @@ def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
 
 
 def refuse_beside(mode: str, why: str, others: Sequence[str]) -> None:
-    """Raise a usage error if there are options or keys that have no effect beside `mode`."""
+    """Raise a usage error unless `others` is empty.  `others`: the given options or keys that have no effect beside the option `mode`."""
     if others:
         raise typer.BadParameter(f"{why}; leave out {', '.join(others)}", param_hint=mode)
 

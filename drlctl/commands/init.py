@@ -106,6 +106,7 @@ def command(
             units.append(node)
         return units
 
+    # A node that has run before, and whose options stay the same, starts before `prepare`, because requests wait for it.
     is_node_unchanged = (
         (node.folder / "files").is_dir() and not (settings or listen or provider or backend) and node_listen is node_http is None
     )
@@ -119,7 +120,7 @@ def command(
             services.run_units(prepare, lambda: _print_ready(folder, "until Ctrl-C"), node if is_node_unchanged else None)
             note("stopped")
     except SystemFailure as exc:
-        if not units:
+        if not units:  # `prepare` failed before it made a unit, so the hint about ports is left out
             raise
         raise SystemFailure(f"{exc}\n{OTHER_PORTS}") from exc
 

@@ -125,7 +125,7 @@ def command(
     if given.names_code:
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
-        decode_token(token)
+        decode_token(token)  # only a check: it raises for a missing or invalid token
         save_first_boot(folder, FirstBoot(token, name and choose_machine_name(name), controller, given))
         note("each copy joins at its next start; switch this machine off, and copy its card")
     else:
@@ -140,7 +140,10 @@ def command(
 
 
 def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
-    """Join if there is a token, save the new options, and say where the machine is."""
+    """Join if there is a token, save the new options, and print the machine's place in the site.
+
+    Without a token in `given`, the arguments that `drlctl join --image` has kept apply too.  Given options override kept ones.
+    """
     from msgspec.structs import replace
 
     from drlctl.operate.joined_node import configure_pages, make_node_config
@@ -165,7 +168,7 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
         options = replace(options, code_dir=None)
     machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
     if needs_node or not machine.is_person:
-        make_node_config(folder, machine)
+        make_node_config(folder, machine)  # only a check: invalid options raise before they are saved
     pages = configure_pages(folder, machine)
     if machine != read_machine(folder):
         save_machine(folder, machine)

@@ -1,4 +1,9 @@
-"""`drlctl train`."""
+"""`drlctl train`: train an offloading policy in the simulator.
+
+The command gets a scenario and a profile, tunes the queue price for them, and trains one policy for each seed.
+With --site, it fits both to the site first.  After the training it adds a network for tau if the model has had a training job,
+and compares the best policy with the one in use before it offers or releases it.
+"""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ class LoadedRelease:
         self.release, self.file = stored
         self.scenario = parse_description(self.release.description)
         self.limits = self.scenario.workload.max_similarity, self.scenario.allowance, self.scenario.fit.data.private
+        """The owner's limits: on what leaves a device, on changed answers, and on the privacy of training data."""
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 
@@ -102,10 +103,11 @@ class Candidate:
             self.silent = [name for name, counted_at_s in self._counted_at_s.items() if at_s - counted_at_s >= NO_REQUESTS_S]
 
     def count(self, device: str, ended: Ended, origin: DecisionOrigin, at_s: float) -> None:
-        """Add a request to the trial.  Its cost excludes the price of the least expected error of its model's version.
+        """Add a request to the trial.  The cost of an answered request is adjusted in two ways.
 
-        That is because two versions may have been tested on different examples, and a large constant would hide that one is much slower.
-        The prices of the device's budgets count, up to the cost of a miss.
+        The price of the least expected error of its model's version is subtracted.  Two versions may have been tested on different
+        examples, and a large constant would hide that one is much slower.
+        The prices that the device's goals put on bytes and energy are added, up to the cost of a miss.
         """
         model = origin.observation.model
         if self.trial is None or model not in self._tested:
@@ -119,7 +121,7 @@ class Candidate:
         if ended.status == "ok":
             cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)
             _, per_byte, per_joule = origin.observation.prices
-            of_budgets = min(per_byte * ended.link_bytes[0] + per_joule * ended.energy_joules, 1.0)
-            cost += of_budgets * objective.price_miss(comparer.cost_model.objective, comparer.cost_model.deadline_s)
+            budget_cost_in_misses = min(per_byte * ended.link_bytes[0] + per_joule * ended.energy_joules, 1.0)
+            cost += budget_cost_in_misses * objective.price_miss(comparer.cost_model.objective, comparer.cost_model.deadline_s)
         is_decided = origin.reason not in FAILURES_OF_POLICY
         self.trial.add(device, model, origin.turn, cost, has_failed=ended.status != "ok", is_decided=is_decided)

@@ -38,13 +38,15 @@ class Holdings:
 
     def __init__(self) -> None:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
+        """(Id of a node, its tier) -> its last report."""
         self._starts = defaultdict[str, Starts](Starts)
         """The process starts of each node, by its id.  They are kept when a silent node is forgotten."""
         self.ahead: Collection[str] = ()
         """The names of the nodes that do not follow a restored controller.  No release waits for them."""
         self._started_at_s: float | None = None
         self._awaited_since_s: float | None = None
-        self._most_since_s: float | None = None
+        self._most_ready_since_s: float | None = None
+        """Since when all servers and more than half of the devices hold the candidate; None while they do not."""
 
     def read(self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float) -> bool:
         """Take in a report; False if there is no room for its node.
@@ -103,7 +105,7 @@ class Holdings:
         return ((node_id, heard.connection) for (node_id, tier), heard in self._nodes.items() if tier != "device")
 
     def find_killed(self, number: int) -> list[str]:
-        """The names of the nodes that a release has killed, if that withdraws it: a server, or half of the devices."""
+        """The names of the nodes that have crashed twice with this release.  Empty unless they include a server or half of the devices."""
         reports = self.reports
         error = KILLS.format(number)
         killed = [report for report in reports if report.release.error == error]
@@ -119,10 +121,13 @@ class Holdings:
     def begin_waiting(self) -> None:
         """Restart the waiting times for a new candidate."""
         self._awaited_since_s = None
-        self._most_since_s = None
+        self._most_ready_since_s = None
 
     def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
-        """Whether requests may have this release.  No single device holds it up for long, but each server does, except in a rollback."""
+        """Whether enough nodes hold this release for its trial or its use to begin.
+
+        All servers and more than half of the devices must hold it.  The other devices get PATIENCE_S.  A rollback waits only BACK_S.
+        """
         self._awaited_since_s = at_s if self._awaited_since_s is None else self._awaited_since_s
         if self._started_at_s is None or at_s - self._started_at_s < GATHER_S:
             return False
@@ -131,7 +136,7 @@ class Holdings:
             return True
         num_devices = sum(report.tier == "device" for report in self.reports)
         if any(report.tier != "device" for report in late) or 2 * len(late) >= num_devices:
-            self._most_since_s = None
-        elif self._most_since_s is None:
-            self._most_since_s = at_s
-        return self._most_since_s is not None and at_s - self._most_since_s >= PATIENCE_S
+            self._most_ready_since_s = None
+        elif self._most_ready_since_s is None:
+            self._most_ready_since_s = at_s
+        return self._most_ready_since_s is not None and at_s - self._most_ready_since_s >= PATIENCE_S

@@ -1,4 +1,8 @@
-"""The processes that have reported with each key.  They show a node that keeps ending, and two machines with one key."""
+"""Detects a node that keeps restarting, and two machines that share one key.
+
+Each report has the id of its process, called its instance.  A new id means a restart.  An earlier id that comes back means that two
+processes run at once.  `Holdings` keeps one Starts for each key.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,12 @@ class Starts:
     """The processes of one key."""
 
     _instances: list[str] = field(default_factory=list)
+    """The ids of the last processes, the present one last."""
     _restarted_at_s: list[float] = field(default_factory=list)
     _release: int = 0
     _started_at_s: float = 0.0
     _doubled_at_s: float = -math.inf
+    """When two processes were last seen to run at once."""
 
     def hear(self, report: NodeReport, at_s: float) -> None:
         """Take in a report."""
@@ -39,7 +45,7 @@ class Starts:
             self._started_at_s = at_s
         elif instance != self._instances[-1] and at_s - self._started_at_s > OVERLAP_S:
             self._doubled_at_s = at_s
-            self._instances.sort(key=instance.__eq__)  # from now on, a report of the other one is the evidence
+            self._instances.sort(key=instance.__eq__)  # moves it to the end, so that a report of the other process counts next
         self._release = report.release.present
 
     def find_problems(self, name: str, at_s: float) -> Iterator[Problem]:

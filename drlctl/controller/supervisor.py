@@ -1,9 +1,16 @@
-"""The daemon's feedback loop: it names the releases of the nodes, reads their reports, and tests candidates.
+"""The controller's logic, without sockets: it reads the reports of the nodes, and chooses the release that they run.
 
     report --> trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
 
+The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
+A new release is called the candidate, and takes these steps:
+    1. `offer` gets it from the ReleaseKeeper
+    2. the nodes fetch it, if it has new models or a chooser (holdings.py)
+    3. it has a trial against the release in use, if its mode asks for one (trial.py)
+    4. it comes into use, or is rolled back or withdrawn
+
 Devices decide and watch drift themselves, and their reports say what they did and saw.
-With keys, a device is its key: all connections of a key have one name, one place and one vote.
+With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote.
 
 One thread calls the methods.  Other threads may read the attributes and properties.
 """
@@ -57,7 +64,7 @@ MAX_NAMED = 3
 STUCK_S = 300.0
 """A candidate that has waited for so long is a problem, and so is a node that still lacks the release."""
 GUARDED_S = 900.0
-"""A release that kills nodes within this time after it came into use is rolled back."""
+"""A release is rolled back if nodes crash with it (`Holdings.find_killed`) within this time after it came into use."""
 FEW_DEVICES, ADVANCE_S = 64, 0.1
 """With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart, because each step looks at all devices."""
 
@@ -87,6 +94,7 @@ class Supervisor:
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
+        """The release to return to if nodes crash with the one in use; None at first, after a rollback, or if their `limits` differ."""
         self._has_failed = False
         """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
         self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
@@ -200,18 +208,18 @@ class Supervisor:
             return
         device = self.devices[sender.device_id] = ReportingDevice(sender.bound_name or report.name, sender, report, at_s)
         node = NodeReport(name=device.name, tier="device", release=report.release, condition=report.condition)
-        self._hold(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
+        self._update_holdings(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
         if report.ended:
             with np.errstate(all="ignore"):  # devices may report any number
-                self._count(device)
+                self._count_requests(device)
         self._advance(at_s)
 
     def read_node(self, sender: Sender, report: NodeReport, at_s: float) -> None:
         """Take in the report of a server, or of a node that is starting."""
-        self._hold(sender, replace(report, name=sender.bound_name or report.name), at_s)
+        self._update_holdings(sender, replace(report, name=sender.bound_name or report.name), at_s)
         self._advance(at_s)
 
-    def _hold(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
+    def _update_holdings(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
         node_id = sender.device_id if sender.bound_name else report.name
         if not self.holdings.read(node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
             self.limited_at_s["devices"] = at_s
@@ -228,10 +236,10 @@ class Supervisor:
         for device_id, device in list(self.devices.items()):
             if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
                 del self.devices[device_id]
-        self._withdraw_killer()
+        self._withdraw_crashing_release()
         self._advance(at_s)
 
-    def _withdraw_killer(self) -> None:
+    def _withdraw_crashing_release(self) -> None:
         number = self.loaded.release.number
         if self._candidate is not None:
             if killed := self.holdings.find_killed(self._candidate.number):
@@ -252,6 +260,7 @@ class Supervisor:
             del self.devices[device_id]
 
     def _advance(self, at_s: float) -> None:
+        """Take the candidate's next step if it is due.  While it is being fetched, it fails if half of the devices refuse its chooser."""
         if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
             return
         self._advanced_at_s = at_s
@@ -266,7 +275,8 @@ class Supervisor:
             if refusing and 2 * len(refusing) >= len(self.devices) and refusing[0].report.release.present == self.loaded.release.number:
                 self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
-    def _count(self, device: ReportingDevice) -> None:
+    def _count_requests(self, device: ReportingDevice) -> None:
+        """Pass the ended requests of a device's report to the trial, the metrics, the live page and the recorder."""
         report = device.report
         origins = report.origins_by_id
         candidate = self._candidate
@@ -373,7 +383,7 @@ class Supervisor:
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:
             self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
-        keeps_limits = candidate.loaded.limits == self.loaded.limits  # no node's word may loosen them again
+        keeps_limits = candidate.loaded.limits == self.loaded.limits  # else a node's report could undo the owner's new limits
         self._previous = self.loaded if keeps_limits and candidate.mode != "back" else None
         self._used_at_s = self._now_s
         self.loaded = candidate.loaded

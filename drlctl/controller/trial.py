@@ -1,11 +1,13 @@
 """The trial that a candidate must pass: it takes turns with the release in use, and the costs of neighbouring turns are compared.
 
+In a turn, one of the two releases decides.  A round has ROUND_TURNS turns, and the candidate has one of them.
+The Supervisor advances the trial, and sends the present turn to the devices.
 All devices have the same turn, so a candidate also pays for the queues that it causes on a shared edge.
 With turns, a change of the load hits both sides alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
 Science 2023.
 
-Each device has one vote (votes.py), however much it reports.  A candidate needs more than half of all votes, and fails when half are
-finally against it.  So if three of four devices agree, the fourth changes nothing.
+Each device has one vote (votes.py), however much it reports.  A candidate needs more than half of all votes, and fails when more than
+half are against it, or half are finally against it.  So if three of four devices agree, the fourth changes nothing.
 A device measures each model apart, and is for the candidate only if none of them is worse.
 """
 
@@ -22,7 +24,7 @@ from drlctl.controller.votes import HARM_FACTOR, LEFT_OUT_REQUESTS, Vote, Voter
 from drlctl.runtime.messages import TrialTurn
 
 ROUND_TURNS = 4
-"""The candidate has one of so many turns, and at most that share of the requests."""
+"""Number of turns in a round.  The candidate has one of them, and at most that share of the requests."""
 TURN_REQUESTS = 20
 """A turn ends when most devices have reported so many requests."""
 PATIENCE_S = 300.0
@@ -135,7 +137,9 @@ class Trial:
         votes = []
         rounds = []
         for voters in state.voters.values():
-            if counted := [voter for voter in voters.values() if not self._is_overdue(voter) or self._get_vote(voter) is not None]:
+            if counted := [
+                voter for voter in voters.values() if not self._has_stopped_measuring(voter) or self._get_vote(voter) is not None
+            ]:
                 votes.append(min(map(self._get_vote, counted), key=_rank_vote))
                 rounds.append(min(len(voter.pairs) for voter in counted))
         self.num_rounds = statistics.median_low(rounds or [0])
@@ -143,6 +147,7 @@ class Trial:
             state.verdict = Verdict("accepted" if majority.is_for else "rolled_back", majority.reason)
 
     def _is_turn_over(self) -> bool:
+        """Whether most devices have finished the turn, or it has lasted LONGEST_TURN_S and a device has had a request or pauses."""
         is_long = self.state.now_s - self.state.turn_began_at_s >= LONGEST_TURN_S
         is_tried = is_candidates(self.state.turn)
         finished = []
@@ -151,7 +156,7 @@ class Trial:
             needs_pause = any(voter.harm.needs_pause for voter in voters.values())
             if is_long and (num_requests or needs_pause):
                 return True
-            if num_requests or not all(map(self._is_overdue, voters.values())):
+            if num_requests or not all(map(self._has_stopped_measuring, voters.values())):
                 finished.append(num_requests >= TURN_REQUESTS or (is_tried and needs_pause))
         return 2 * sum(finished) > len(finished)
 
@@ -165,12 +170,12 @@ class Trial:
                 if state.turn % ROUND_TURNS == 0 and not voter.is_done:
                     voter.finish_pair(state.now_s)
 
-    def _is_overdue(self, voter: Voter) -> bool:
+    def _has_stopped_measuring(self, voter: Voter) -> bool:
         return self.state.now_s - voter.measured_at_s > PATIENCE_S
 
     def _get_vote(self, voter: Voter) -> Vote | None:
         """The voter's vote, which is final after PATIENCE_S without a measurement.  With no vote and hardly any requests, it abstains."""
-        if not self._is_overdue(voter):
+        if not self._has_stopped_measuring(voter):
             return voter.vote
         if voter.vote is not None:
             return Vote(voter.vote.is_for, voter.vote.reason)
@@ -196,7 +201,7 @@ def find_majority(votes: list[Vote | None]) -> Vote | None:
         winners = against
     else:
         return None
-    reason = statistics.median_low(vote.reason for vote in winners)
+    reason = statistics.median_low(vote.reason for vote in winners)  # a typical one: the middle in alphabetical order
     return Vote(winners[0].is_for, reason if len(votes) == 1 else f"{reason} ({len(winners)} of {len(votes)} devices vote so)")
 
 
@@ -207,7 +212,7 @@ def is_candidates(turn: int) -> bool:
     so that it does not keep step with a periodic load.
     """
     round_number, place = divmod(turn, ROUND_TURNS)
-    chosen = zlib.crc32(bytes(round_number // 2 % 256)) % ROUND_TURNS
+    chosen = zlib.crc32(bytes(round_number // 2 % 256)) % ROUND_TURNS  # pseudo-random, and the same for two rounds
     return place == (chosen if round_number % 2 else ROUND_TURNS - 1 - chosen)
 
 

@@ -1,7 +1,10 @@
 """One device's vote on a candidate, from its own requests for one model.
 
-    trial     measured costs, as the means of neighbouring turns.  Requests that follow each other are alike, so only means are compared
-    harm      requests in a row that fail or cost far too much, twice, while the present policy does well in between
+The Trial (trial.py) keeps a Voter for each device and model.  A vote comes about in one of two ways:
+    pairs     A pair has the mean costs of the present release and of the candidate, from one or more rounds.  `compute_vote` tests
+              their differences.  Requests that follow each other are alike, so only means are compared.
+    harm      Several of the candidate's requests in a row fail or cost far too much.  If that happens twice, and the present policy
+              does well in between, the device votes against the candidate at once (HarmWatch).
 
 Times are seconds since the trial began, so the structs can be saved and read by another process.
 """
@@ -27,7 +30,7 @@ T_999 = 4.025
 EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
 """From EARLY_PAIRS pairs on, a device votes against a candidate whose cost is clearly higher by more than the share EARLY_TOLERANCE."""
 LEFT_OUT_REQUESTS = 200
-"""A device that has had so many requests, and could not measure the candidate with them, votes against it."""
+"""A device that has had this many requests, and could not measure the candidate with them, votes against it."""
 HARM_REQUESTS, HARM_FACTOR = 5, 3.0
 """HARM_REQUESTS requests in a row are harm if each fails, or costs more than HARM_FACTOR times the present policy's mean."""
 
@@ -74,6 +77,7 @@ class HarmWatch(msgspec.Struct):
     usual: Totals = msgspec.field(default_factory=Totals)
     """All requests of the present policy."""
     num_in_row: int = 0
+    """Number of the candidate's latest requests in a row that have failed or cost far too much."""
     suspect_turn: int | None = None
     """The turn of the first harm, until the candidate does well."""
     has_recovered: bool = False
@@ -133,7 +137,7 @@ class Voter(msgspec.Struct, kw_only=True):
         needed = 1 if at_s - self.measured_at_s >= PAIR_S else PAIR_REQUESTS
         if min(pair.present.num_requests, pair.candidate.num_requests) < needed:
             return
-        if 2 * self.num_decided >= pair.candidate.num_requests:
+        if 2 * self.num_decided >= pair.candidate.num_requests:  # else the pair mostly measures the fallback
             self.pairs.append(pair)
             self.measured_at_s = at_s
             self.num_reported = 0
@@ -151,7 +155,7 @@ def compute_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     is_final = len(pairs) >= MAX_PAIRS or (len(pairs) >= NUM_PAIRS and at_s >= LONGEST_S)
     costs = [(pair.present.mean_cost, pair.candidate.mean_cost) for pair in pairs]
     if is_final:  # doubt no longer delays the vote, so one outage must not decide it
-        costs = sorted(costs, key=lambda both: both[1] - both[0])[1:-1]
+        costs = sorted(costs, key=lambda both: both[1] - both[0])[1:-1]  # without the best and the worst pair
     present, candidate, error = _compare_means(costs)
     reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
     if candidate > present * (1 + EARLY_TOLERANCE) + T_999 * error:
@@ -164,6 +168,7 @@ def compute_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     if now_failed > failed + T_999 * failed_error:
         return Vote(False, f"{now_failed:.1%} of its requests fail, against {failed:.1%}", is_final)
     is_for = candidate <= present * (1 + TOLERANCE)
+    # A vote for the candidate must rule out a cost that is higher by twice the tolerance.  A vote against it must rule out equal costs.
     to_rule_out = present * (1 + 2 * TOLERANCE) if is_for else present
     if abs(candidate - to_rule_out) < T_999 * error and not is_final:
         return None

@@ -1,4 +1,8 @@
-"""The map of routes for `drlctl status` and the live page, from the reports of devices."""
+"""The map of routes for `drlctl status` and the live page, from the reports of devices.
+
+A large fleet must fit on a screen.  So `build_route_map` merges all reports about one edge into one, and it groups the devices that have
+the same name apart from a number, and that use and have lost the same edges.  If that gives too many groups, names do not count.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def summarise_names(names: Iterable[str]) -> str:
 
 
 def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[str, Mapping[str, int]]) -> RouteMap:
-    """`routes`: device -> its routes.  `sent`: device -> edge -> number of requests in the time of interest."""
+    """Build the map.  `routes`: device -> its routes.  `sent`: device -> edge -> number of requests in the time of interest."""
     seen = defaultdict[str, list[RouteReport]](list)
     states: dict[str, frozenset[tuple[str, str]]] = {}
     for device, own in routes.items():
@@ -46,7 +50,7 @@ def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[s
         for route in own:
             seen[route.edge].append(route)
     names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (strip_number(edge), len(edge), edge))
-    total = _sum(sent, routes)
+    total = _count_sent_by_edge(sent, routes)
     edges = [_merge_routes(seen[name], total[name]) for name in names]
     fastest = min((edge.slowdown for edge in edges if edge.slowdown), default=0.0)
     groups = group_names(sorted(routes), lambda device: (strip_number(device), states[device]))
@@ -61,12 +65,12 @@ def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[s
             )
             for edge in edges
         ),
-        groups=tuple(_map_devices(group, names, dict(states[group[0]]), _sum(sent, group)) for group in groups),
+        groups=tuple(_map_devices(group, names, dict(states[group[0]]), _count_sent_by_edge(sent, group)) for group in groups),
         num_devices=len(routes),
     )
 
 
-def _sum(sent: Mapping[str, Mapping[str, int]], devices: Iterable[str]) -> Counter[str]:
+def _count_sent_by_edge(sent: Mapping[str, Mapping[str, int]], devices: Iterable[str]) -> Counter[str]:
     total = Counter[str]()
     for device in devices:
         total.update(sent.get(device, {}))
@@ -74,6 +78,7 @@ def _sum(sent: Mapping[str, Mapping[str, int]], devices: Iterable[str]) -> Count
 
 
 def _merge_routes(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
+    """One report for an edge: the best state that any device sees, and the medians of the devices that see that state."""
     states = {route.state for route in routes}
     state = next((best for best in (IN_USE, READY) if best in states), min(states))
     agreeing = [route for route in routes if route.state == state]

@@ -1,4 +1,9 @@
-"""Setting up the first machine of a site: its folder, its node and its tokens."""
+"""Setting up the first machine of a site: its folder, its node and its tokens.
+
+`drlctl init` calls `read_change` and `plan_release` to check its arguments, and `prepare_site` to make the folder and the keys.
+It then publishes the planned release, adds its own node with `prepare_node`, and gets tokens for other machines from `issue_token`.
+`drlctl serve` runs only a controller, and calls `prepare_controller`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The node of a machine that has joined a site: its configuration, and its process."""
+"""The node of a machine that has joined a site: its configuration, and its process.
+
+`drlctl join` calls `run_machine`, which takes these steps:
+    1. A Follower begins to fetch the machine's membership from the controller.
+    2. The node starts with the default settings, and loads its first release.
+    3. If that release's description gives other settings, the node raises OtherConfiguration, and starts again with them.
+    4. If a later release or membership changes the settings, the node finishes its requests, and the whole process starts again.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +122,7 @@ class SiteConfigurator:
         """The machine as it was when the process started."""
         self.config = make_node_config(self._folder, self._machine)
         self.number = 0
+        """The number of the release from which `config` was made; 0 for the defaults."""
         self.is_outdated = False
         """Whether the process must start again."""
 
@@ -228,6 +236,7 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
             if not configurator.is_outdated:
                 raise
             code = 0
-    if configurator.is_outdated and not counts_as_started():  # else systemd starts it again, so that its watchdog waits for the models
+    # Once systemd counts the process as started, systemd must restart it.  Otherwise its watchdog would not wait while the models load.
+    if configurator.is_outdated and not counts_as_started():
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code

@@ -1,4 +1,9 @@
-"""The move of a service from one edge to another: first its cache, then its devices."""
+"""The steps of `drlctl move`, which moves a service from one edge to another.  moving.py calls them for the edges of a site.
+
+1. The target copies the source's cache of answers.
+2. A release tells the source to send its devices to the target.
+3. When they have left, or the wait is over, the target copies the answers that the source has cached since step 1.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +45,12 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
     began_s = time.monotonic()
     ids = make_session_ids()
     with Session(context, source) as old, Session(context, target) as new:
-        before = old.offer()
-        after = new.offer()
-        _check(before, after)
-        tell(f"{after.name} copies the cache of {before.name}")
-        copied = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source))
-        tell(f"{before.name} sends its devices to {after.name}")
+        source_offer = old.offer()
+        target_offer = new.offer()
+        _check(source_offer, target_offer)
+        tell(f"{target_offer.name} copies the cache of {source_offer.name}")
+        copied = _take_over(new, target_offer.name, TakeOver(request_id=next(ids), source=source))
+        tell(f"{source_offer.name} sends its devices to {target_offer.name}")
         first = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
         release()
         left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
@@ -53,10 +58,10 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
         while left.num_devices and time.monotonic() < until_s:
             time.sleep(POLL_S)
             left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
-        rest = _take_over(new, after.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
+        rest = _take_over(new, target_offer.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
     return Moved(
-        source=before.name,
-        target=after.name,
+        source=source_offer.name,
+        target=target_offer.name,
         num_answers=copied.num_answers + rest.num_answers,
         num_moved=max(0, first.num_devices - left.num_devices),
         num_staying=left.num_devices,

@@ -1,4 +1,4 @@
-"""The move of an edge's service within a site, as a release."""
+"""`drlctl move` in a site: it finds the two edges by name, and gives move.py the function that publishes the move as a release."""
 
 from __future__ import annotations
 

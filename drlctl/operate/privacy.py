@@ -1,4 +1,7 @@
-"""`drlctl profile --privacy`: reconstruct the input from the tensors at each cut, as an attacker would."""
+"""Measures what each cut of a model reveals: it reconstructs the input from the tensors there, as an attacker would.
+
+`drlctl profile --privacy` calls it, and so does `publish` if the site's privacy limit needs the measurements.
+"""
 
 from __future__ import annotations
 

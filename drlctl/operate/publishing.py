@@ -1,4 +1,12 @@
-"""The one way to make a release.  The models, policies, description and moves that the owner does not change carry over."""
+"""The one way to make a release.  The models, policies, description and moves that the owner does not change carry over.
+
+`publish` takes these steps under the lock of the site's releases:
+    1. find the release to build on, and apply the owner's changes to the description
+    2. choose whether the release has a trial
+    3. copy the new models, and measure what their cuts reveal if a privacy limit needs that
+    4. choose a policy for each model
+    5. sign and write the release, and write the order that the controller takes up
+"""
 
 from __future__ import annotations
 
@@ -47,7 +55,7 @@ POLICY_KEYS = (
     "topology.uplink*",
     "topology.wan*",
 )
-"""Patterns of the keys from which policies are made."""
+"""Patterns of the description's keys from which policies are made.  If one changes, the released policies are adapted."""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
 """Patterns of the keys that a trial can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
@@ -124,7 +132,7 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one builds on: the last one ordered, or the one in use if that has yet to pass its trial."""
+    """The release that the next one builds on: the last one ordered, unless that still needs a trial; then the one in use."""
     present = folder.find_present()
     if not present:
         return Release(number=1, models=(), policies={})

@@ -18,7 +18,10 @@ LOOK_S = 0.2
 
 
 def wait_for_confirmation(site: Path, removed: Member) -> list[str]:
-    """The names of the first few machines that may still trust the member after CONFIRM_S.  A device never trusts another."""
+    """Wait up to CONFIRM_S, and return the names of the first few machines that may still trust the removed member.
+
+    If that member is a device, the other devices do not count, because they never trusted it.
+    """
     missing = ["the controller"]
     until_s = time.monotonic() + CONFIRM_S
     with Context(str(site / "keys")) as context, closing(Questions(context, {"controller": format_controller_address(site)})) as questions:

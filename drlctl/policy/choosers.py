@@ -84,8 +84,8 @@ def find_allowed(chooser: str, allowed: Sequence[str]) -> str:
 class Chooser:
     """A rule, class or agent in this process, whose cost models have the speeds of the nodes.
 
-    It is made anew when a tier reports its first speed.  From then on it keeps its state, and sees a change of a speed in the
-    `time_factor` of that node.  Only a named rule without a state is made anew for each change.
+    The policy is built anew when a tier reports its first speed.  From then on it keeps its state, and sees a change of a speed in the
+    `time_factor` of that node.  Only a named rule without a state is built anew for each change.
     """
 
     def __init__(self, target: str, decisions: CostModel, catalogue: CostModel) -> None:
@@ -96,6 +96,7 @@ class Chooser:
         self._catalogue = catalogue
         self._speeds: dict[Tier, TierSpeed] = {}
         self._factors = [1.0] * len(TIERS)
+        """For each tier, its present computing time over that with which the policy was built."""
         self.outcomes: deque[Outcome] = deque()
         """Outcomes that the policy observes before its next decision."""
         self._make(decisions, catalogue)
@@ -112,7 +113,8 @@ class Chooser:
         scaled = tuple(replace(node, time_factor=node.time_factor * factor) for node, factor in nodes)
         self._open.add(observation.request_id)
         decision = self._policy.decide(replace(observation, nodes=scaled))
-        if not observation.routes:  # else it may name another route, or the direct one shows the cloud as its edge
+        # With routes, `observation.nodes` cannot tell: the decision may take another route, and a direct route has the cloud as its edge.
+        if not observation.routes:
             for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
                 if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
                     raise InvalidDecision(f"{decision.label()} needs the {tier}, which the device does not reach")
@@ -127,12 +129,12 @@ class Chooser:
         if is_stateless or speeds.keys() != self._speeds.keys():
             self._make(fit_to_speeds(self._decisions, speeds), catalogue)
         self._speeds = speeds
-        self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(catalogue), self._made_s, strict=True)]
+        self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(catalogue), self._times_when_built_s, strict=True)]
 
     def _make(self, decisions: CostModel, catalogue: CostModel) -> None:
         self._policy = CheckedPolicy(self._target, self._factory, decisions, catalogue)
         self._policy.reset(int.from_bytes(os.urandom(3)))  # devices must not draw the same numbers
-        self._made_s = _sum_times_s(catalogue)
+        self._times_when_built_s = _sum_times_s(catalogue)
         self._open: set[int] = set()
         """The requests that this policy has seen, and whose outcomes it has not."""
 
@@ -182,7 +184,7 @@ class ChooserProcess:
             waited_s = time.monotonic() - self._asked_at_s
             if waited_s > PATIENCE_S and not self._connection.poll():
                 self._stop()
-            self._receive(max(0.0, self._budget_s - waited_s))  # nobody needs this answer
+            self._receive(max(0.0, self._budget_s - waited_s))  # discard the answer to the previous message
         self._connection.send((self.outcomes, observation, speeds))
         self.outcomes.clear()
         self._asked_at_s = time.monotonic()

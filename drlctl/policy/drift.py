@@ -1,13 +1,16 @@
 """Drift: a policy's predictions are wrong, or the device's state is outside the range of the training.
 
+A RunningPolicy (device_policy.py) has one DriftWatch.  `read` takes each report of the device, and compares these parts:
+
     device, edge, cloud    computing time of requests, against the cost model
     latency                whole requests, against their predictions
     uplink, wan            round trip of a typical payload at the measured rate and delay, against the range in training
     load                   time between two requests, against the shortest in training
 
-By default that range is wide (envs/simulation/variation.py), so a link that changes is no drift.
-Each is the median of the last seconds.  While one is beyond the limit, the queue price decides in place of a bundle's network,
-with the measured speeds of the tiers.  It reads the links from each observation anyway.
+By default the links' range in training is wide (envs/simulation/variation.py), so a link that changes is no drift.
+Each part is judged by its median of the last seconds.  While one is beyond the limit, the queue price decides in place of a
+bundle's network, with the measured speeds of the tiers.  It reads the links from each observation anyway.
+A tier that gets no requests cannot show that it has recovered.  So during drift, an occasional request goes there as a probe.
 
 A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  A tier then drifts only if it misses its
 reported speed.  If the policy was also trained for no particular links, like the generalist, latency never counts as drift.
@@ -72,6 +75,7 @@ NUM_ARRIVALS = 64
 SHORTEST_S = 1e-6
 LINKS: tuple[Part, Part] = ("uplink", "wan")
 CONDITIONS = frozenset({*LINKS, "load"})
+"""The parts that are compared with the range of the training, and not with a prediction."""
 
 
 class _Samples:
@@ -79,7 +83,7 @@ class _Samples:
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float, Times]] = deque(maxlen=MAX_SAMPLES)
-        """(ratio, when, times)"""
+        """(Measured over expected time, when it was added, both times).  The ratio is first, so that the median sorts by it."""
         self.beyond_since_s = math.inf
 
     def add(self, times: Times, at_s: float) -> None:
@@ -108,7 +112,7 @@ class _Samples:
 
 
 class DriftWatch:
-    """The drift of one model on a device from its cost model, and the device's fallback: the queue price with the measured speeds."""
+    """The drift of one model on a device from its cost model.  Calling it gives the fallback's decision (see `__call__`)."""
 
     def __init__(self, cost_model: CostModel, limit: float = MAX_DRIFT) -> None:
         """Raises InvalidProfile if every decision uses the edge."""
@@ -122,7 +126,9 @@ class DriftWatch:
         self._samples = {part: _Samples() for part in PARTS}
         self._payload_bytes = _find_typical_bytes(self._model.uplink_bytes), _find_typical_bytes(self._model.wan_bytes)
         self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
+        """Tier -> whether each decision computes there, bool [decisions]."""
         self._factors = dict.fromkeys(TIERS, 1.0)
+        """Tier -> measured over expected time, by which `rule` slows its cost model.  All are 1 without drift."""
         self._now_s = 0.0
         self._slow_at_s = -math.inf
         self._arrived_at_s: deque[float] = deque(maxlen=NUM_ARRIVALS)
@@ -131,6 +137,7 @@ class DriftWatch:
         self._has_answered: dict[Part, bool] = {}
         """Whether each part answered its last request.  If not, it may be far slower than it was measured."""
         self._began_at_s: dict[Part, float] = {}
+        """When the drift of each part in `beyond` began."""
         self._rule: QueuePrice | None = None
         self.drift: tuple[Drift, ...] = ()
         """The drift of each part that has enough samples."""
@@ -189,7 +196,7 @@ class DriftWatch:
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
                     self._has_answered[part] = ended.status == "ok"
-        lost = PATH[max(1, 2 * len(report.nodes) - 1) :]
+        lost = PATH[max(1, 2 * len(report.nodes) - 1) :]  # the links and tiers beyond the last node that the device reaches
         for part, samples in self._samples.items():
             samples.forget_unless_since(at_s - (WINDOW_S if part in lost else FORGET_S))
         self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
@@ -198,7 +205,7 @@ class DriftWatch:
         if (before ^ self.beyond) & CONDITIONS:
             self._rule = None
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
-        self._correct()
+        self._update_rule_speeds()
 
     def _is_link_slow(self, report: DeviceReport, at_s: float) -> bool:
         """Whether the links have lately been so slow that they explain a missed deadline."""
@@ -214,6 +221,7 @@ class DriftWatch:
         self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins if origin.observation.model == self._model.model)
         if len(self._arrived_at_s) == NUM_ARRIVALS and self._model.shortest_gap_s:
             gap_s = (at_s - min(self._arrived_at_s)) / NUM_ARRIVALS
+            # Only a gap below the shortest in training differs from what is expected.
             self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)
 
     def _judge(self, part: Part, times: Times) -> Drift:
@@ -241,7 +249,7 @@ class DriftWatch:
         samples.beyond_since_s = min(samples.beyond_since_s, self._now_s) if is_beyond else math.inf
         return samples.oldest_at_s - samples.beyond_since_s >= FOLLOW_S
 
-    def _correct(self) -> None:
+    def _update_rule_speeds(self) -> None:
         """Give the rule the measured speeds during drift.  That takes milliseconds, so changes of less than a fifth do not count."""
         ratios = {drift.part: drift.ratio for drift in self.drift if self.beyond}
         factors = {tier: ratios.get(tier, 1.0) for tier in TIERS}

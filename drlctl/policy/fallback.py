@@ -1,4 +1,8 @@
-"""The rule that decides on a device when no policy does: the queue price on a cost model."""
+"""Gives a fallback to a device without a release, such as in a live comparison.  The fallback is the queue price on a cost model.
+
+The launching process writes the cost model with `stage_cost_model`, and starts its nodes with NODE_ENTRY.  The device then reads the
+file with `load_fallback`.
+"""
 
 from __future__ import annotations
 

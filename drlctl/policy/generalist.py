@@ -1,6 +1,8 @@
-"""The generalist as a bundle, for a model on machines that nobody has profiled.
+"""Makes the policies of releases from the generalist, the pretrained agent for models and machines that nobody has profiled.
 
-The bundle has the reference times of the model.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+`publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_description` to adapt
+a released policy to a new description or version, and `follow_prices` to give a supplied policy the site's weights.
+The generalist's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ def build_general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
     every = build_all_decisions(profile, scenario)
     if scenario.allowance.watched_share:
-        allowances = [Allowance(0.0), scenario.allowance]
+        allowances = [Allowance(0.0), scenario.allowance]  # audits may narrow what is allowed, so each of these needs candidates
     else:
         allowances = []
     subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]

@@ -30,7 +30,9 @@ class CallAnswerer:
         self.answers = self._thread.done
         """The frames of the answers that are yet to be sent."""
         self._newest: DeviceCall | None = None
+        """The call that has arrived last.  If it is not `_present`, a running episode ends."""
         self._present: DeviceCall | None = None
+        """The call that the thread works on, or has answered last."""
         self._last_answer: list[Frame] = []
         self._players: dict[int, EpisodePlayer] = {}
         """Caller -> its episode player.  Only the latest caller has one."""

@@ -1,4 +1,8 @@
-"""The description of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text."""
+"""The description of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text.
+
+A description is TOML text, and most functions here take or return that text.  For example, `apply_settings` turns the setting
+`workload.deadline_s=0.3` into a table [workload] with that key.  `parse_description` gives the Scenario, with all defaults filled in.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +161,7 @@ def _decode(tables: Tables) -> Scenario:
 
 
 def _shorten(scenario: Scenario) -> Tables:
+    """The tables of a scenario, without the keys that `local`, a default or another key implies."""
     tables = _omit_defaults(scenario, extend_tables(BASE, "local"))
     topology = tables.get("topology", {})
     for key, implied in (("radio", "radio_power"), ("devices", "num_devices"), ("edges", "num_edges")):

@@ -1,4 +1,8 @@
-"""The devices of a site as live systems, for commands on the controller's host.  drlctl/site/player.py is the other end."""
+"""The devices of a site as live systems, for commands on the controller's host.  drlctl/site/player.py is the other end.
+
+`drlctl evaluate --site` uses this module to run episodes on real devices.  An order takes this way, and its answer comes back on it:
+    SiteDevice > DeviceLine > the controller (relay.py) > the device (follower.py, calls.py) > EpisodePlayer (player.py)
+"""
 
 from __future__ import annotations
 
@@ -126,7 +130,7 @@ class SiteDevice:
         self._timeout_s = PATIENCE_S + order.arrival_s[-1]
 
     def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
-        """Let the device play an episode.  None if it cannot make this policy, which must then decide from here."""
+        """Let the device play an episode.  None if the device may not run this policy; the policy must then decide on this host."""
         order = PlayEpisode(seed=seed, policy=policy.name, decisions=self._decisions, catalogue=self._catalogue, device=self._index)
         if isinstance(policy, Static):
             order = replace(order, policy=policy.decision)

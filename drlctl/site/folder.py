@@ -10,7 +10,8 @@ jobs/           the rounds of each model's last training job
 node/           the node beside the controller, as the folder of any other machine
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 
-A file NAME.spare is a second copy of NAME.json.  Commands on the controller's host write into it, and a running controller notices that.
+A file NAME.spare is a second copy of NAME.json.
+Commands on the controller's host write into the site's folder, and a running controller notices their changes.
 """
 
 from __future__ import annotations

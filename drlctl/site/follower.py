@@ -1,4 +1,11 @@
-"""The membership of a machine whose node runs, and the thread that follows it."""
+"""The membership of a machine whose node runs, and the thread that follows it.
+
+`run_machine` (operate/joined_node.py) starts a Follower beside the node.  Its thread keeps a connection to the controller, and repeats:
+    1. send the answers to calls (calls.py), and take new calls
+    2. put a new membership into effect, which changes the keys that the node trusts and its servers above
+    3. if the controller is lost, look for it at its other hosts
+    4. save what has changed in machine.json
+"""
 
 from __future__ import annotations
 
@@ -55,7 +62,10 @@ class RunningMember:
         self._use(replace(self.machine, membership=membership))
 
     def leave(self, reason: str) -> None:
-        """Record the machine's removal.  Real memberships have even numbers, so an odd one alerts a controller that has forgotten it."""
+        """Record the machine's removal, and make the number of its membership odd.
+
+        A controller gives only even numbers.  So one that is restored from a backup before the removal sees the machine as ahead.
+        """
         membership = self.machine.membership
         self.follow(replace(membership, number=membership.number | 1))
         self.refusal = reason
@@ -157,7 +167,7 @@ class Follower:
         """While the controller is lost, try all its hosts for a moment, after longer and longer pauses."""
         if not is_connected and at_s < self._search_at_s:
             return
-        if not is_connected and len(self._dealers) == 1:
+        if not is_connected and len(self._dealers) == 1:  # the pause is over: open connections to all hosts
             self._search_at_s = at_s + min(self._pause_s, ANSWER_S)
             self._connect(self._member.machine.controller_hosts)
             return
@@ -168,9 +178,10 @@ class Follower:
         else:
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
         self._search_at_s = at_s + self._pause_s
-        self._connect([self._member.machine.controller_host])
+        self._connect([self._member.machine.controller_host])  # ends the search
 
     def _connect(self, hosts: list[str]) -> None:
+        """Have connections to exactly these hosts: close all others, and open the missing ones."""
         for host in self._dealers.keys() - hosts:
             self._dealers.pop(host).close()
         for host in hosts - self._dealers.keys():

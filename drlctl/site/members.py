@@ -1,4 +1,9 @@
-"""The members and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970."""
+"""The members and tokens of a site, and the rules for who may join and who trusts whom.  Times are seconds since 1970.
+
+Commands and the controller change members.json with `edit_members`.  Each change gets a number, and a machine reports the last number
+that it has heard.  If the site does not know that number, it was restored from an older backup and has "lost" the change.
+The machine is then "ahead" (registry.py).  "People" are the members that run no node: clients and trainers.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +93,10 @@ class Members(msgspec.Struct, kw_only=True):
     release: str = ""
     """The hash of the release in use, so that each new one is a change."""
     changes: list[int] = []
-    """The numbers of the last changes.  They rise in random even steps, so a restored site repeats none of those that it has lost."""
+    """The numbers of the last changes.  They rise in random steps, so a restored site repeats none of those that it has lost.
+
+    All are even.  A removed machine reports an odd number (`RunningMember.leave`).
+    """
     removed_after: int = -1
     """The number of the last change before the last removal."""
     ahead: dict[str, int] = {}
@@ -270,11 +278,12 @@ def edit_members(folder: Path) -> Iterator[Members]:
         before = read_members(folder)
         members = read_members(folder)
         yield members
-        if replace(members, ahead=before.ahead) != before:  # else any device could make all others write their disks
+        # A change of `ahead` alone gets no number.  Otherwise any device could make all others write a new membership to their disks.
+        if replace(members, ahead=before.ahead) != before:
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
             if members.removed != before.removed and describe_disk(folder, "") and path.read_bytes() == encode_json(before):
-                get_spare_path(path).unlink(missing_ok=True)  # its room takes the change
+                get_spare_path(path).unlink(missing_ok=True)  # on a full disk, this makes room to save a removal
             write_json(path, members)
         with contextlib.suppress(OSError):  # the controller works without these copies
             write_with_spare(path, encode_json(members))

@@ -1,5 +1,8 @@
 """The part of the controller that admits machines, tells them their peers, and knows which change each has confirmed.
 
+The daemon passes each query to `answer`.  Once a second it calls `follow`, and sends the memberships that `take_changes` returns.
+Commands such as `drlctl remove` only edit members.json, and the registry notices that the file has changed.
+
 A machine whose membership has a number that the site does not know is "ahead": the controller was restored from a backup.
 Such a machine gets neither peers nor releases until the owner gives up the lost changes.
 """
@@ -49,13 +52,14 @@ MAX_NAMED = 8
 
 
 class SiteFacts(NamedTuple):
-    """What the members depend on, beside the owner's commands."""
+    """The facts from the running controller that change memberships, as the owner's commands do."""
 
     release: str = ""
     """The hash of the release in use."""
     has_direct_route: bool = False
     """Whether that release lets devices send requests straight to the cloud."""
     silent_clouds: frozenset[str] = frozenset()
+    """The names of the clouds that have stopped reporting.  They go to the end of the list of machines."""
 
 
 class Registry:
@@ -71,9 +75,9 @@ class Registry:
         self._confirmed: dict[str, int] = {}
         """Key of a machine -> the number of the membership that it has confirmed."""
         self._state: object = None
-        """The state of the files when they were last read; None if they must be read and completed again."""
-        self._is_incomplete = False
-        """Whether the next `follow` must mark the files to be read and completed again."""
+        """The state of the files when they were last read; None if `refresh` must read them again."""
+        self._has_new_ahead = False
+        """Whether a machine is newly ahead.  The next `follow` then has the files read again, which records that in `Members.ahead`."""
         self._facts = SiteFacts()
         self.members = Members(listen="", http="")
         self._hosts: tuple[str, ...] = ()
@@ -108,7 +112,7 @@ class Registry:
         """Record that a machine has the membership with this number."""
         if number and number != self._confirmed.get(key):
             self._confirmed[key] = number
-            self._is_incomplete |= self.is_ahead(key)
+            self._has_new_ahead |= self.is_ahead(key)
 
     def is_ahead(self, key: str) -> bool:
         """Whether this machine knows a change that the controller has lost."""
@@ -154,7 +158,7 @@ class Registry:
         hosts = self.members.public_hosts
         if (facts.has_direct_route, hosts) != (self._facts.has_direct_route, self._hosts):
             self._due.update(self._followers)
-        if facts != self._facts or self._is_incomplete or self._error:
+        if facts != self._facts or self._has_new_ahead or self._error:
             self._state = None
         self._facts = facts
         self._hosts = hosts
@@ -197,18 +201,18 @@ class Registry:
     def _read(self) -> None:
         """Read the members, and add what only the controller knows.  That takes effect even if it cannot be saved."""
         self._state = self._stat_files()
-        self._is_incomplete = False
+        self._has_new_ahead = False
         try:
             with edit_members(self._folder) as members:
-                self._complete(members)
+                self._add_live_facts(members)
             self._error = ""
         except OSError as exc:
             members = read_members(self._folder)
-            self._complete(members)
+            self._add_live_facts(members)
             self._error = str(exc)
         self._use(members)
 
-    def _complete(self, members: Members) -> None:
+    def _add_live_facts(self, members: Members) -> None:
         members.release = self._facts.release or members.release
         members.machines.sort(key=lambda machine: machine.name in self._facts.silent_clouds)  # edges and jobs use the first cloud
         for machine in members.machines:
@@ -217,6 +221,7 @@ class Registry:
                 members.ahead[machine.name] = self._confirmed[machine.key]
 
     def _use(self, members: Members) -> None:
+        """Put these members into effect.  If they have changed, each following machine is due for its new membership."""
         if replace(members, ahead=self.members.ahead) != self.members:
             self._due.update(self._followers)
             self._changed_at_s = time.monotonic()
@@ -231,6 +236,7 @@ class Registry:
         hold_allowed(self._folder / "keys", tuple(holders))
 
     def _find_place(self, machine: Member) -> Place | None:
+        """Where others reach a server, by its latest query.  Without such a query, the saved place stays."""
         if machine.key not in self._followers or machine.tier == "device":
             return machine.place
         _, query, source = self._followers[machine.key]

@@ -1,4 +1,4 @@
-"""Checks of this machine for `drlctl doctor`.  They change nothing."""
+"""Checks of this machine for `drlctl doctor`.  They change nothing, except that a missing cache folder is created."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Train and evaluate the part of a site's policy that decides tau.
 
 A site mostly serves without a job.  So its network for requests learns without one, and the network for tau is added afterwards.
+`drlctl train --site` calls `train_tau`, and `drlctl evaluate --site` calls `compare_taus`.  Both simulate the site beside the model's
+last training job (jobs/job_world.py).
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ TAU_NAME = "tau"
 HELD_OUT_REQUESTS = 60_000
 """Limit on the requests of all held-out episodes, which matters if they are long.  A usual training has about as many."""
 MOST_EPISODES = 256
-"""Limit on a training's steps, in episodes, which matters if they are short.  `train` multiplies the steps for tau."""
+"""The steps that are passed to `train` are at most those of so many episodes.  This limit matters if the episodes are short."""
 
 
 def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> list[Trained]:
@@ -66,8 +68,9 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
     note(f"the policy also decides tau, and begins with the best fixed one, {job.tau}")
     if source.is_rule:
         note("it keeps that tau, because no network clearly cost less")
-    bundles = [save_bundle(load_bundle(Path(one.bundle)).take_tau_network(source), Path(one.bundle)) for one in results]
-    return [replace(one, digest=bundle.manifest.digest) for one, bundle in zip(results, bundles, strict=True)]
+    for one in results:
+        save_bundle(load_bundle(Path(one.bundle)).take_tau_network(source), Path(one.bundle))
+    return list(results)
 
 
 def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:

@@ -1,6 +1,8 @@
-"""Run many independent parts of a work: one after the other, in processes of this host, or as tasks of a Ray cluster.
+"""Run a function on many independent inputs, the parts: one after the other, in processes of this host, or as tasks of a Ray cluster.
 
-A part works in a folder of its own.  On a Ray cluster the folder travels: whenever the part reports progress, the files that it has
+`drlctl train` makes a part of each training seed, and `drlctl evaluate --ray` of each group of episodes.  Both call `spread`.
+
+A part may have a folder for its files.  A Ray worker gets a copy of it.  Whenever the part reports progress, the files that it has
 changed since are copied to this host.  If a worker is lost, the part starts again on another one, with the files that it had then.
 """
 
@@ -119,6 +121,7 @@ class _Workers(NamedTuple, Generic[Result]):
 
 
 def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
+    """Keep the workers busy, and yield each part with its result.  A part whose worker was lost starts again."""
     waiting = enumerate(parts)
     known: dict[int, tuple[Part, Progress]] = {}
     losses: dict[int, int] = {}

@@ -1,5 +1,7 @@
 """The catalogue: at most 64 of the valid decisions, chosen for low regret over many sampled states.
 
+The catalogue is the action space of a learned policy.  A decision's regret in a state is its cost / the least cost there - 1.
+
 The sampled states cover many link rates, queues, ages of reports, and deadlines.  Sampled factors scale the terms of the price.  Sampled
 prices per second of device, uplink and edge stand for the delay of later requests, which a learned policy takes into account.
 
@@ -93,6 +95,7 @@ def build_general_catalogue(cost_model_all: CostModel, subsets: Sequence[Sequenc
     regrets = np.concatenate(relative, axis=1)
     indices = list_always_included(cost_model_all)
     for number, subset in enumerate(filter(None, subsets), 1):
+        # `within` holds the positions in the subset of the decisions chosen so far.  `room` is the most that the subset may have.
         within = [place for place, index in enumerate(subset) if index in indices]
         room = number * MAX_DECISIONS // (len(subsets) + 1) - len(indices) + len(within)
         indices = sorted({*indices, *(subset[place] for place in _cover(regrets[subset], within, room))})
@@ -202,6 +205,7 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
     per_s = prices.per_s.astype(np.float32)
     predictor = Predictor(cost_model, np.float32)
     if cost_model.has_prices:
+        # The rows are the prices that goals add to a miss, a byte and a joule.  Each is 0 in 70 % of the states.
         highest = np.array([[MISS_RANGE], [BYTE_PRICE * BYTE_RANGE], [MISS_RANGE / _FEW_JOULES]])
         raw.prices = highest / _draw_log_uniform(rng, 1.0, BYTE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
@@ -239,7 +243,7 @@ def _sample_regrets(cost_model: CostModel, samples: int, seed: int, larger_files
 
 
 def _cover(relative: FloatArray, always: Sequence[int], limit: int) -> list[int]:
-    """Rising indices of `always` and of the decisions that the greedy algorithm adds."""
+    """Rising indices of `always` and of the decisions that the greedy algorithm adds.  `relative`: the regrets, [D, states]."""
     chosen = list(always) or [int(relative.mean(axis=1).argmin())]
     best = relative[chosen].min(axis=0)
     bounds = [(-np.inf, index) for index in range(len(relative)) if index not in chosen]

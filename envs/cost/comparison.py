@@ -1,4 +1,7 @@
-"""Compares ended requests with their predicted times, and computes their cost."""
+"""Compares ended requests with their predicted times, and computes their cost.
+
+A device uses the times to notice drift (drlctl/policy/drift.py), and the calibration uses them to correct the speeds of a profile.
+"""
 
 from __future__ import annotations
 
@@ -74,15 +77,18 @@ class RequestComparer:
         if observation.tensor_bytes:
             expected = [own_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
         expected = [own_s * node.time_factor for own_s, node in zip(expected, observation.nodes, strict=True)]
+        # `whole` is the latency since the arrival.  The prediction starts at the observation, so add the time before that.
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)
         if ended.status == "deadline":
             if whole.expected_s > ended.deadline_s / 2 or sum(expected) <= 0:
                 return {}
             whole = Times(whole.expected_s, ended.deadline_s)
+            # The tiers share the unexplained time in proportion to their expected times.
             measured = [own_s * (1 + (whole.measured_s - whole.expected_s) / sum(expected)) for own_s in expected]
         else:
             speedups = [model.cores(tier).speedup for tier in TIERS]
+            # Clip each measured time to the range from the multi-threaded time to the single-threaded one.
             nearest = [min(max(took_s, own_s), own_s * most) for own_s, took_s, most in zip(expected, measured, speedups, strict=True)]
             unexplained_s = max(0.0, whole.measured_s - whole.expected_s)
             whole = Times(whole.expected_s + min(sum(nearest) - sum(expected), unexplained_s), whole.measured_s)

@@ -7,6 +7,8 @@ The device is the last resort of every request.  So its price grows with the ful
 But that price has an upper limit, so that an overloaded device still computes requests that would otherwise be missed.
 
 The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
+
+`Predictor.add_prices` adds this price to the predicted cost.  The rule "queue price" and the learned policy both use the sum.
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ class DelayPrice:
         self._device_s = cost_model.mean("device_s").astype(dtype)[:, None]
         self._load_factor = cost_model.cores("device").load_factor
         self._local_s = np.maximum(self._device_s[is_local], SHORTEST_S**2)
+        # What an answer saves against a miss.  `price_imposed` derives the upper limit of the device's price from it.
         saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
         self._saved = saved[is_local].astype(dtype)[:, None]
 
@@ -66,6 +69,7 @@ class DelayPrice:
         backlogs_s = state.rows[_BACKLOGS]
         num_arriving = np.minimum(backlogs_s / state["mean_gap_s"], MOST_ARRIVALS)
         per_s = factors * price_delay(self._objective, per_miss, deadline_s, num_arriving)
+        # [D, N] the device's backlog with this request's work, as a share of the deadline.
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
         if len(self._local_s):

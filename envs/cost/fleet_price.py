@@ -49,6 +49,7 @@ def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
 
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the safety margin as a share of the deadline; 0 without other devices.  `factors` holds the fields of FleetFactors."""
+    # Rows 3 and 4 of `factors` are `margin` and `first_margin`.
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
@@ -71,10 +72,11 @@ class FleetPrice:
             jobs = np.zeros((3, len(raw)))
         else:
             jobs = np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
+        # The rows are edge, wan and cloud.  The wan's demands are bytes, so its row is divided by the rate.
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := compute_machine_factors(self._cost_model, raw)) is not None:
-            jobs[0] *= machines[2]
+            jobs[0] *= machines[2]  # the edge's load factor
         lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
         return lost_s
 

@@ -2,6 +2,10 @@
 
 `build_linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs` has the rows of N states.
 Their product gives every term for every exit path in every state.  `envs/cost/predictor.py` computes latencies from these terms.
+
+For example, the term `uplink_s` is bytes / rate.  Its coefficient is the exit path's bytes, and its input row is `uplink_pace`, 1 / rate.
+The builders write such a formula as `column[fact] * row[input]`.  A `column` has a fact of each exit path, [V, 1].  A `row` is the
+unit vector of an input, [COLUMNS].  So their product is a matrix of coefficients, [V, COLUMNS].
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 INPUTS = {
     "one": "1",
     "edge_time": "the time factor of the route's edge",
-    "device_time": "that of the device",
+    "device_time": "the time factor of the device",
     "squared_edge": "arrival_rate_per_s * the edge's load factor^2; see `compute_machine_factors`",
     "squared_device": "the same for the device",
     "cloud_busy": "1 if the cloud has a backlog, else 0",
@@ -43,7 +47,7 @@ INPUTS = {
     "log_mean_gap": "ln(seconds)",
     "log_recent_gap": "ln(seconds)",
 }
-"""Rows of `Inputs` and their meanings."""
+"""Rows of `Inputs` and their meanings.  The order matters, because `Inputs.fill` computes adjacent rows in one operation."""
 INPUT = {name: index for index, name in enumerate(INPUTS)}
 
 COLUMNS = tuple(INPUTS)[: INPUT["wan_delay_s"] + 1]
@@ -93,6 +97,7 @@ class Inputs:
         self._low = np.repeat(low, num, axis=1).astype(dtype)
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
+        # The arrays below are views of `rows`.  They are made once, because `fill` runs for every decision.
         self._times = self._slice_rows("edge_time", "device_time")
         self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_machines = False
@@ -242,7 +247,7 @@ def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatAr
 def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
     """The late terms and the latency, each [V, COLUMNS], in the order of a request's path.
 
-    `fixed`: factor of all times that do not depend on `column`.
+    `fixed`: factor of all times that do not depend on `column`.  It is 1 for the terms themselves, and 0 for their change per byte.
     """
     uses = {name: fixed * flags for name, flags in find_uses(model).items()}
     used = {name: flags > 0 for name, flags in find_uses(model).items()}

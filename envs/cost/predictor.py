@@ -1,5 +1,8 @@
 """Predicted latency, energy and cost of D decisions in N observed states, computed with arrays.
 
+Heuristics and the feature encoder use a `Predictor`.  Its `run` is fast, and returns a `Timeline` of reused buffers.  Its `predict`
+returns a `Prediction` of new arrays, which also splits the latency into parts.  V is the number of exit paths of all decisions.
+
 A request passes up to five queues:
 
     device --- uplink --- edge --- wan --- cloud --- back down
@@ -66,9 +69,15 @@ from drlctl.runtime.messages.telemetry import NO_PRICES
 BoolArray = npt.NDArray[np.bool_]
 
 CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
-"""The variables in which the expected quantities are linear: latency up to the deadline, sending time on the uplink, 1, predicted miss,
-the change of the error probability if a cascade is late, and further joules: of the radio's promotion and tail,
-and of a device that is slower than the usual one."""
+"""The variables in which the expected quantities are linear:
+
+    charged         latency, but at most the deadline
+    sending         sending time on the uplink
+    one             1, for constants
+    miss            probability of a miss
+    error_change    change of the error probability, because a late cascade answers with its first model
+    waking          further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
+"""
 
 ROUNDING = 1e-5
 """Relative error of a cost in float32."""
@@ -222,6 +231,7 @@ class Predictor:
         had_machines = timeline.inputs.has_machines
         timeline.inputs.fill(raw.matrix, compute_machine_factors(self.cost_model, raw))
         timeline.contended = raw if raw.contention is not None else None
+        # 1. The linear terms, corrected for the size of each picture.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = self._files.count_more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
@@ -229,6 +239,7 @@ class Predictor:
             timeline.of_tensors = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
             if timeline.of_tensors is not None:
                 timeline.linear += (self._files.of_tensors @ (timeline.inputs.columns * timeline.of_tensors[:, None])).sum(axis=0)
+        # 2. The total wait, the latency, and the probability of a miss.
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.deadlines.refresh()
@@ -236,10 +247,12 @@ class Predictor:
             timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.wait_s, timeline["uplink_s"]
         )
         if self._late_change is not None:
+            # A late cascade is no miss if the device has the answer of its first model in time.
             own_s = self._unsure_after_s * timeline.inputs["device_time"] + self.cost_model.overheads.base_s
             saved = timeline.miss * (timeline["device_late"] + own_s <= deadlines)
             timeline.miss -= saved
             np.multiply(saved, self._late_change, out=timeline.error_change)
+        # 3. The other rows of CHARGES.
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         np.copyto(timeline.sending, timeline["uplink_s"])
         if self._radio is not None:
@@ -248,7 +261,7 @@ class Predictor:
             joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.waking)
         elif had_machines:
-            timeline.waking[:] = 0.0
+            timeline.waking[:] = 0.0  # the buffer still has the joules of the last call
         if timeline.inputs.has_machines:
             mean_joules, per_byte = self._computing_joules
             if timeline.more_bytes is None:
@@ -256,6 +269,7 @@ class Predictor:
             else:
                 joules = mean_joules + per_byte * timeline.more_bytes
             timeline.waking += joules * (timeline.inputs["device_time"] - 1)
+        # 4. The cost.  A linear price needs only one more matrix product.
         if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
             if self._files is not None and timeline.more_bytes is not None:
@@ -331,6 +345,7 @@ class Predictor:
         allowed = self.find_allowed(raw).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
         per_miss = self._miss_prices + timeline.goal_prices[0]
+        # `rest` is the cost without latency and misses.  `_plain` maps a decision to the one that sends the plain input instead.
         rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
         is_detour = (time_s > time_s[self._plain]) & (rest + ROUNDING * timeline.cost >= rest[self._plain])
         sensible = allowed & ~(is_detour & allowed[self._plain])

@@ -6,6 +6,13 @@ a missed request at the present prices, so no feature depends on the unit of cos
 
 The predicted cost of a decision does not include its effect on later requests.  So the candidates also have the time that they occupy
 on the device, the uplink and the edge, the delay that this imposes on later requests, and the queue price, which contains both.
+
+`Encoder._encode` takes these steps:
+
+1. The predictor fills a `Timeline` (envs/cost/predictor.py) with its input rows and its predictions.
+2. A matrix product turns the input rows into the state.  The prices and the number of other devices are set separately.
+3. The predictor gives the mask.  `_complete` scales the costs, and writes prior cost and slack into two spare rows of the Timeline.
+4. A second matrix product turns the Timeline's rows into the candidates.  The two loads are computed last.
 """
 
 from __future__ import annotations
@@ -158,6 +165,7 @@ _COSTS_AND_SLACK = slice(ROWS.index("cost"), ROWS.index("cost") + 3)
 _BLOCK = 6144
 """Number of (state, candidate) pairs that are encoded at once, to stay in the processor's cache."""
 _MASKED_COST = np.float32(1e20)
+"""The cost of a masked candidate before clipping.  It is so large that both cost features become BOUND."""
 _PRICES, _OTHERS = slice(-5, -1), -1
 """The state fields that are not linear in the input rows."""
 _ROUNDING = 1e-6
@@ -229,6 +237,7 @@ class Encoder:
         self._state_matrix = _build_state_matrix(cost_model)
         self._candidate_matrix = _build_candidate_matrix(cost_model)
         joules = cost_model.compute_power.compute_above_idle_joules(float(np.mean(cost_model.device_s)))
+        # The amounts that the four price features put a price on: a latency of T, a wrong answer, mean bytes, and mean joules.
         self._amounts = np.array([[cost_model.deadline_s], [1.0], [np.mean(cost_model.uplink_bytes)], [joules]])
         self._usual_prices = self._encode_prices(np.zeros((3, 1)))
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
@@ -307,7 +316,7 @@ class Encoder:
         np.minimum(candidates[:, :, _LOADING_INDEX] * num_arrivals[:, None, None], BOUND, out=candidates[:, :, -2:])
 
     def _encode_prices(self, goal_prices: FloatArray) -> FloatArray:
-        """[3, N] -> the features of the prices, [N, 4]."""
+        """The state fields `latency_price` to `joule_price`, [N, 4].  `goal_prices` [3, N] are those of a miss, a byte and a joule."""
         objective = self.cost_model.objective
         weights = [[objective.latency_per_s], [objective.error], [objective.uplink_per_byte], [objective.energy_per_joule]]
         prices = weights + np.zeros_like(goal_prices[0])

@@ -5,7 +5,7 @@ A device waits for a decision only for `topology.decision_budget_s`.  If the age
     stop       it sends nothing more, and withdraws the undecided requests.  The device's fallback runs them, but they do not count.
     resume     when the agent is back and all requests have ended, it goes on at the arrival of the first withdrawn request.
 
-The time is an argument of all methods, and none does I/O.
+`LiveSystem` (system.py) owns the sockets and the clock, and passes the time to the methods here.  None of them does I/O.
 """
 
 from __future__ import annotations
@@ -65,12 +65,14 @@ class LiveEpisode:
         self._unsent = deque(range(len(self.requests.arrival_s)))
         self._next_background = 0
         self._running: set[int] = set()
+        """Requests that were sent and have not ended."""
         self._undecided: set[int] = set()
         self._withdrawn: set[int] = set()
         """Requests that were withdrawn and are not sent again yet."""
         self._late_decisions: dict[int, Decision] = {}
         self._questions: deque[_Question] = deque()
         self._asked: _Question | None = None
+        """The question that the agent has received and not yet answered."""
         self._is_stopped = False
         self._waited_s = 0.0
 
@@ -192,6 +194,7 @@ class LiveEpisode:
     # ------------------------------------------------------------ waiting for the agent
 
     def _stop_if_late(self, at_s: float) -> None:
+        """Stop a workload that waits, and withdraw its undecided requests, if a question has been open for too long."""
         if not self._waits or self._is_stopped:
             return
         waiting = (question for question in (self._asked, *self._questions) if question is not None)

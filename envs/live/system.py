@@ -3,6 +3,9 @@
 A thread sends requests and receives outcomes while the agent computes.  The device sends an observation to this system, or to a daemon,
 for each decision.  If it gets no decision within `topology.decision_budget_s`, the device's fallback policy decides.
 That request counts, unless the workload waits for the agent (episode.py).
+
+Only the thread uses the sockets to the device and the edge that this system keeps open.  The caller's methods put orders into `_orders`,
+and wake the thread.  They then wait on the condition `_changed`, whose lock guards the episode and the ended requests.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ MAX_STARTS = 3
 PERTURBED_CODEC = "jpeg90"
 """The codec that re-encodes a perturbed picture if the inputs are files."""
 SPIN_S = 1e-3
+"""Within this time before a message is due, the thread sleeps and does not wait in the poller."""
 
 
 class _EpisodeOrder(NamedTuple):
@@ -80,7 +84,8 @@ class LiveSystem:
         """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
 
         `edge_address` receives the background load; empty for none.  `keys`: the folder of the keyring for the sockets.
-        `guest_requests`: fixed requests for each episode, on nodes that also serve others.  They neither use, fill nor empty a cache.
+        `guest_requests`: fixed requests for each episode.  They make this system a guest on nodes that also serve others.
+        A guest's requests neither use, fill nor empty a cache.
         `waits`: whether the workload waits for a late agent.  `index`: the device's index; each device has its own requests.
         """
         self._guest_requests = guest_requests
@@ -367,6 +372,7 @@ class LiveSystem:
         latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
+        # The client's part of the breakdown gets the rest of the latency, so that the parts still add up.
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
         if self._profile is None:
             leakage = outcome.leakage

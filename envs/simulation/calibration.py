@@ -2,6 +2,13 @@
 
 The load is so light that requests hardly ever wait.  Then the difference between live and simulated latency is the overhead of
 processes, sockets and scheduling, which is about constant for each link.
+
+`calibrate` takes these steps, and repeats them if the host disturbed the measurement:
+
+1. Send requests to the live system, with device-only, edge-only and cloud-only decisions in turn.
+2. Correct the speeds and links of the profile by what these requests have met (`fit_speeds_and_links`).
+3. Replay the requests in the event-driven simulator without overheads.  The differences give the overheads (`fit_overheads`).
+4. Replay them with these overheads.  The differences that remain are the `Residuals`.
 """
 
 from __future__ import annotations
@@ -165,7 +172,7 @@ def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequenc
     for observation, ended in requests:
         if ended.status == "ok" and ended.decision is not None:
             for part, times in comparer.compare_times(observation, ended).items():
-                for variant in ("", ended.decision.variant):
+                for variant in ("", ended.decision.variant):  # "" collects the requests of all variants
                     ratios[part, variant].append(times.measured_s / times.expected_s)
     speeds = {}
     for tier, speed in zip(TIERS, profile.speeds, strict=True):

@@ -1,4 +1,4 @@
-"""Features of a scenario that the simulators do not model.
+"""Lists the features of a scenario that only the event-driven simulator models, and those that neither simulator models.
 
     compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, cascades, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines

@@ -1,4 +1,7 @@
-"""The tables of a report as files: CSV that pandas reads, and LaTeX."""
+"""The tables of a report as files: each `Sheet` as CSV that pandas reads, and each named `Grid` as LaTeX.
+
+Nested values become columns.  For example, `{"link_bytes": [7, 0]}` gives the columns `link_bytes.uplink` and `link_bytes.wan`.
+"""
 
 from __future__ import annotations
 

@@ -67,6 +67,7 @@ def estimate_mean(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
         raise InvalidInput("an interval needs at least one value, and finite values only")
     sums, sizes = _sum_by_seed([np.stack([values, np.ones(len(values))], axis=1) for values in series])
     mean = float(sums.sum() / sizes.sum())
+    # The mean is a ratio of two sums, because episodes may differ in length.  An episode deviates by its residual, per mean length.
     half = _compute_half_width((sums - mean * sizes) / sizes.mean(), SKEWNESS, [means - means.mean() for means in trainings])
     if is_cost and mean > 0 and min(values.min() for values in series) >= 0:
         factor = math.exp(half / mean)
@@ -77,13 +78,14 @@ def estimate_mean(series: Sequence[np.ndarray], trainings: Sequence[np.ndarray] 
 def estimate_saving(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], trainings: Sequence[np.ndarray] = ()) -> Estimate | None:
     """The relative saving 1 - mean(costs) / mean(dearer) with its 95 % interval, never above 1.
 
-    Both have one array per seed, with values for the same requests.  `trainings` as for
+    `costs` and `dearer` have one array per seed, with values for the same requests.  `trainings` as for
     `estimate_mean`.  None if a mean is not positive.
     """
     sums = _sum_by_seed([np.stack([left, right], axis=1) for left, right in zip(costs, dearer, strict=True) if len(left)])
     if not sums.size or (sums.sum(axis=1) <= 0).any():
         return None
     own, other = sums / sums.mean(axis=1, keepdims=True)
+    # To first order, `own - other` is each episode's deviation of the logarithm of the ratio.
     half = _compute_half_width(own - other, PAIRED_SKEWNESS, [means / means.mean() - 1 for means in trainings])
     ratio = float(np.divide(*sums.sum(axis=1)))
     factor = math.exp(half)

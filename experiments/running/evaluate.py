@@ -2,6 +2,8 @@
 
 A seed determines the arrivals, the pictures and the links.  The speed of the host drifts, so all policies run on one seed before the
 next begins, and each seed begins with another policy.  Live episodes with much steal time are repeated, whatever their results.
+
+`evaluate` makes a `Turn` for each policy and seed.  `run_turns` runs them, each on its `EpisodeRunner`, which owns the system.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class EpisodeRunner:
         self._fallback = fallback
         self._make_system = make_system
         self._system: System | None = make_system()
-        self._broken: Exception | None = None
+        self._start_error: Exception | None = None
 
     def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
         """Run the episode of a turn.  Returns its records, or the error message if it failed.
@@ -118,13 +120,13 @@ class EpisodeRunner:
 
     def _ensure_system(self) -> System:
         """The running system, or a new one after `_discard`.  If a start fails, all later calls raise the same error."""
-        if self._broken is not None:
-            raise self._broken
+        if self._start_error is not None:
+            raise self._start_error
         if self._system is None:
             try:
                 self._system = self._make_system()
             except Exception as exc:
-                self._broken = exc
+                self._start_error = exc
                 raise
         return self._system
 
@@ -181,7 +183,7 @@ def run_turns(
 ) -> Evaluation:
     """Run episodes one after another, on one runner or several, and write the records of each at its end.
 
-    `keep_awake`: keep the processors busy during live episodes (`kept_awake`).
+    `keep_awake`: keep the processors busy during live episodes, as for `keep_host_awake`.
 
     At most `max_repeats` live episodes with steal time are repeated at the end, those with the most of it first.  The attempt with less
     steal time counts, whatever its results.  The records of such an episode are written after its second attempt.
@@ -210,6 +212,7 @@ def run_turns(
                     keep(first)
             disturbed.sort(key=lambda pair: _get_steal(pair[1]))
             for _ in range(min(max_repeats, len(disturbed))):
+                # The episode stays in the list during its repeat, so that `finally` keeps its first attempt after an interrupt.
                 turn, first = disturbed[-1]
                 again = turn.runner.run(turn, scale_progress(progress, 1.0, 1.0), awake=awake, note=", repeated because of steal time")
                 disturbed.pop()

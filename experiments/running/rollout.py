@@ -1,4 +1,9 @@
-"""The episode loop: one policy decides for the requests of a live or simulated system."""
+"""The episode loop: one policy decides for the requests of a live or simulated system.
+
+`run_episode` resets the system.  Then the policy decides for each observation, and the system executes that decision, until no request
+is left.  The loop takes no decisions if the device's released policy does (`OnDevice`), or if another machine runs the whole episode
+(`DistantSystem`).  `run_on_all_devices` does the same for several devices.  make_records.py turns the `PlayedEpisode` into records.
+"""
 
 from __future__ import annotations
 
@@ -164,9 +169,10 @@ def run_on_all_devices(
     copies = [copy.deepcopy((policy, fallback)) for _ in devices]  # policies reuse arrays
 
     def run_one(index: int) -> PlayedEpisode:
-        own, spare = copies[index]
+        own, own_fallback = copies[index]
+        # Only the first device reports progress, and it stands for all.
         count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
-        return run_episode(devices[index], own, seed, num_requests=num_each, fallback=spare, count=count_all, device=index)
+        return run_episode(devices[index], own, seed, num_requests=num_each, fallback=own_fallback, count=count_all, device=index)
 
     with ThreadPoolExecutor(len(devices)) as pool:
         parts = list(pool.map(run_one, range(len(devices))))

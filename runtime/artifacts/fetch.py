@@ -44,6 +44,7 @@ class DownloadWindow:
     def __init__(self) -> None:
         self.num_bytes = 4.0 * SMALLEST_WINDOW_BYTES
         self._least_s = math.inf
+        """The round-trip time without a queue."""
         self._recent_s: deque[float] = deque(maxlen=2)
 
     @property
@@ -52,9 +53,13 @@ class DownloadWindow:
         return min(max(SMALLEST_WINDOW_BYTES, int(self.num_bytes / 8)), CHUNK_BYTES)
 
     def adapt(self, num_bytes: int, round_trip_s: float, *, was_alone: bool) -> None:
-        """A chunk has arrived. In one round trip, the window at most doubles or halves."""
+        """Resize the window after a chunk of `num_bytes` has arrived. In one round trip, the window at most doubles or halves.
+
+        `was_alone`: no other chunk arrived between this chunk's query and its answer, so it did not wait behind the download itself.
+        """
         self._least_s = round_trip_s if was_alone else min(self._least_s, round_trip_s)  # the route may have become longer
         self._recent_s.append(round_trip_s)
+        # `room` is 1 without a queue, 0 if the queue delays chunks by QUEUE_S, and negative if it is longer.
         room = min(max(-0.5, 1 - (min(self._recent_s) - self._least_s) / QUEUE_S), 1)
         self.num_bytes = min(max(SMALLEST_WINDOW_BYTES, self.num_bytes + room * num_bytes), MAX_ASKED_CHUNKS * CHUNK_BYTES)
 
@@ -96,7 +101,7 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
 
 
 def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | None) -> bytes:
-    """`parts`: the store that keeps the parts until the file is complete."""
+    """Download and verify a file, with a second try if its bytes are wrong. `parts` keeps the chunks; None: they stay in memory."""
     if session is None:
         raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt", file.sha256)
     try:
@@ -132,7 +137,7 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
             asked_at_s.setdefault(next_offset, time.perf_counter())
             next_offset += window.chunk_bytes
         match session.receive(wait_s):
-            case None:
+            case None:  # silence
                 window.num_bytes = SMALLEST_WINDOW_BYTES
                 next_offset = offset
                 wait_s *= 2

@@ -66,10 +66,13 @@ class Allowance(msgspec.Struct, frozen=True):
     """The losses that an owner allows: a scenario's `goals.changed_answers` and `workload.allow_lossy`."""
 
     share: Fraction | None = None
+    """The largest share of answers that may change in any class.  None: the owner has set no limit."""
     techniques: tuple[str, ...] = ()
+    """The techniques that the owner allows by name, whatever their evidence says."""
     confident_exits: bool = False
     """Whether the owner has turned on `techniques.early_exit`.  Without a share, that allows confident requests to leave early."""
     trusted: frozenset[str] = frozenset()
+    """The choices that are allowed whatever their bound is.  A device's audits have proved them, or `add_unrefuted` added them."""
     withdrawn: frozenset[str] = frozenset()
     """The choices for which a device's audits overrule the evidence of the build (runtime/node/device/auditor.py)."""
 
@@ -89,7 +92,12 @@ class Allowance(msgspec.Struct, frozen=True):
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
         """Whether a policy, a fallback or a hedge may take the decision.
 
-        An owner who combines models into a task thereby allows its exits, which are the smaller models.
+        It may in each of these cases:
+        1. All answers may change.  Or the model comes with drlctl, and the owner has set neither a share nor techniques.
+        2. The owner allows every technique that the decision uses.  An exact decision uses none.
+           An owner who combines models into a task thereby allows its exits, which are the smaller models.
+        3. The decision's lossy choice is trusted.
+        4. The choice's bound is within the share, and audits have withdrawn neither the choice nor a part of it.
         """
         evidence = model.evidence
         is_shipped = evidence is None and not model.models  # no task comes with drlctl, and an earlier drlctl kept no evidence for one
@@ -118,7 +126,10 @@ DEFAULT_ALLOWANCE = Allowance()
 
 
 def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
-    """The name of each lossy technique in a decision -> the form in which the decision uses it.  Empty for an exact decision."""
+    """The name of each lossy technique in a decision -> the form in which the decision uses it.  Empty for an exact decision.
+
+    Example: {"int8": "int8", "exits": "exit 0"} for the variant int8 up to exit 0.
+    """
     used = {}
     if decision.variant != model.full_variant:
         used[decision.variant] = decision.variant

@@ -7,6 +7,8 @@ With S stages, and exit e after n_e stages:
     exit segment  "i-jxe"  stages [i, j) and the head of exit e, j = n_e       cut i -> logits
 
 Cut k is the boundary before stage k. Cut 0 is the raw input. A cut may have several tensors.
+The head of an exit is the layers that turn the tensors of its cut into an answer.
+A node runs a segment in a session of ONNX Runtime. Reference seconds are computing times on the host that built the model.
 """
 
 from __future__ import annotations
@@ -69,7 +71,8 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     varying: bool = False
     """Whether shapes depend on the input.  Those in `cuts` and `outputs` are then the shapes of a typical request."""
     parameters: dict[str, tuple[int | float, ...]] = {}
-    """CUT/INDEX -> the values of a tensor that has sizes or settings in place of data.  Measurements cannot use random ones for it."""
+    """The values of tensors that hold sizes or settings, which measurements cannot replace by random ones.
+    The key "2/0" stands for tensor 0 of cut 2."""
     segments: dict[str, SegmentFile]
     weights: StoredFile | None = None
     """safetensors file with the large tensors, each once. None if there are none."""
@@ -308,6 +311,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         With early exits, segments also end and start at exits, and heads run alone.  Every tier also has single stages, to time them.
         """
         ends = dict(enumerate(self.exit_ends))
+        # `bodies` end at a cut, `last` end with the head of an exit, and `heads` have no stage.
         bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, self.num_stages) for i in range(j)]
         last: list[tuple[int, int, int | None]] = [(i, end, exit) for exit, end in ends.items() for i in range(end)]
         heads: list[tuple[int, int, int | None]] = [(end, end, exit) for exit, end in ends.items() if early_exit and end < self.num_stages]
@@ -358,7 +362,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         info = self.variants[decision.variant]
         expected_s = 0.0
         position = 0
-        staying = 1.0
+        staying = 1.0  # the share of the requests that have not left at an earlier exit
         for exit, end in enumerate(self.exit_ends[: decision.exit + 1]):
             reached_s = sum(info.stage_reference_s[max(position, start) : min(end, stop)])
             if start < end <= stop:

@@ -7,6 +7,9 @@ The node keeps its own session of the model. That gives the reference answers, a
 
 A check sends the probe, which is an input with known outputs, and the input of the latest request.
 Each new connection also begins with the probe, because it may lead to a server that has started with other weights.
+
+An `Engine` (engine.py) wraps its session of the whole model in a `BackendSession`. The node's workers then call `run`, and the thread of
+runtime/node/workers/provider_checker.py calls `check`.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ class Concurrency(NamedTuple):
 
 
 class _Probe(NamedTuple):
+    """An input, and the outputs that the local session computes for it."""
+
     feed: Feed
     outputs: list[np.ndarray]
 
@@ -73,8 +78,10 @@ class BackendSession:
         self._check_limit_s = CHECK_LIMIT_S + manifest.full_reference_s
         self._measured_at_s = -math.inf
         self._is_binary = False
+        """Whether tensors go to the server as raw bytes, and not as JSON."""
         self._probe: _Probe | None = None
         self._latest: Feed | None = dict(zip(local.input_names, example, strict=True))
+        """The input of the latest request, at first `example`. None if no request has come since the last check."""
         self.concurrency = Concurrency()
         self.fallback = f"the server at {self._url} waits for a request whose answer can be compared"
         """Why the server is not in use; empty while it is."""
@@ -97,11 +104,11 @@ class BackendSession:
             outputs = None if self.fallback else self._ask(feed, self._find_limit_s(feed))
         except BackendError as exc:
             error = exc
-            if not exc.status:
+            if not exc.status:  # the input cannot be the cause
                 self._fall_back(exc)
         if outputs is None:
             outputs = self._local.run(feed, frees_memory=frees_memory)
-        if error is not None and _are_finite(outputs):
+        if error is not None and _are_finite(outputs):  # the input works locally, so the server is at fault
             self._fall_back(error)
         self._latest = feed
         return outputs
@@ -114,20 +121,20 @@ class BackendSession:
         self._probe = self._probe or latest
         if self._probe is None:
             return
-        is_new = bool(self.fallback)
+        was_unused = bool(self.fallback)
         try:
-            if is_new:
+            if was_unused:
                 self._negotiate(self._probe)
             for probe in filter(None, (self._probe, latest)):
                 if (outputs := self._ask(probe.feed, self._check_limit_s)) is not None:
                     self._compare(outputs, probe)
-            if is_new or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
+            if was_unused or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
                 self.concurrency = self._measure_concurrency(self._probe.feed)
                 self._measured_at_s = time.monotonic()
         except BackendError as exc:
             self._fall_back(exc)
             return
-        if is_new:
+        if was_unused:
             log.warning("the server at %s computes the model, %d at a time", self._url, self.concurrency.num_workers)
             self.fallback = ""
 
@@ -177,6 +184,7 @@ class BackendSession:
         self.fallback = reason
 
     def _find_limit_s(self, feed: Feed) -> float:
+        """The time after which the server's answer is late. An input that is larger than the probe gets more time in proportion."""
         assert self._probe is not None
         size_factor = sum(tensor.size for tensor in feed.values()) / max(1, sum(tensor.size for tensor in self._probe.feed.values()))
         return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * max(1.0, size_factor)
@@ -184,22 +192,22 @@ class BackendSession:
     def _ask(self, feed: Feed, limit_s: float) -> list[np.ndarray] | None:
         """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
         assert self._probe is not None
-        is_usual = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
+        has_probe_shapes = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
         if not self._is_binary and not _are_finite(list(feed.values())):
             return None
         try:
             outputs = self._send(feed, self._probe, limit_s)
         except BackendError as exc:
-            if exc.status in BAD_REQUEST and not is_usual:
+            if exc.status in BAD_REQUEST and not has_probe_shapes:
                 return None
             raise
-        if self._describe(outputs, is_usual) != self._describe(self._probe.outputs, is_usual) or not _are_finite(outputs):
+        if self._describe(outputs, has_probe_shapes) != self._describe(self._probe.outputs, has_probe_shapes) or not _are_finite(outputs):
             raise BackendError("its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK)
         return outputs
 
-    def _describe(self, outputs: list[np.ndarray], is_usual: bool) -> list[object]:
-        """The types and shapes of outputs, to compare with the probe's. Exact shapes count only for fixed-shape models and usual inputs."""
-        has_fixed_shapes = is_usual and not self._manifest.variants[self._manifest.full_variant].varying
+    def _describe(self, outputs: list[np.ndarray], has_probe_shapes: bool) -> list[object]:
+        """The types and shapes of outputs, to compare with the probe's. Where shapes may differ, only their dimensions are counted."""
+        has_fixed_shapes = has_probe_shapes and not self._manifest.variants[self._manifest.full_variant].varying
         as_declared = [own.allows(tensor.shape) for own, tensor in zip(self._manifest.own_outputs, outputs, strict=False)]
         return [as_declared, [(tensor.dtype, tensor.shape if has_fixed_shapes else tensor.ndim) for tensor in outputs]]
 
@@ -207,24 +215,24 @@ class BackendSession:
         """Use an idle connection, or a new one if there is none or the server has closed it."""
         try:
             with suppress(IndexError):
-                return self._infer(self._idle.pop(), feed, limit_s, keeps=True)
+                return self._infer(self._idle.pop(), feed, limit_s, keeps_connection=True)
         except BackendError as exc:
             if not isinstance(exc.__cause__, OSError) or isinstance(exc.__cause__, TimeoutError):
                 raise
         connection = BackendConnection(self._url, self._config)
         try:
-            self._compare(self._infer(connection, probe.feed, limit_s, keeps=False), probe)
+            self._compare(self._infer(connection, probe.feed, limit_s, keeps_connection=False), probe)
         except BackendError:
             connection.close()
             raise
-        return self._infer(connection, feed, limit_s, keeps=True)
+        return self._infer(connection, feed, limit_s, keeps_connection=True)
 
-    def _infer(self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps: bool) -> list[np.ndarray]:
+    def _infer(self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps_connection: bool) -> list[np.ndarray]:
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         outputs = connection.infer(inputs, limit_s, is_binary=self._is_binary)
         self._durations_s.append(time.perf_counter() - began_at_s)
-        if keeps and connection.is_open:
+        if keeps_connection and connection.is_open:
             self._idle.append(connection)
         names = self._manifest.output_names
         if outputs.keys() >= set(names):
@@ -237,7 +245,7 @@ class BackendSession:
         with suppress(BackendError):  # the server may limit its clients
             while best.num_workers < MAX_WORKERS:
                 slowdown = self._time_requests(feed, 2 * best.num_workers) / alone_s
-                if 2 * best.slowdown / slowdown < LEAST_GAIN:
+                if 2 * best.slowdown / slowdown < LEAST_GAIN:  # the throughput with twice the workers, over the present one
                     break
                 best = Concurrency(2 * best.num_workers, max(1.0, slowdown))
         return best

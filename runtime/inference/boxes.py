@@ -1,4 +1,4 @@
-"""The objects in a detector's outputs, and their F1 score.
+"""Reads the objects from a detector's outputs (`find_objects`), and scores them against expected ones (`match_objects`).
 
 An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.  Outputs do not show their layout, so
 a model names it.  To add a layout, add an entry to `LAYOUTS`.  N is the number of candidates, and K that of classes.

@@ -1,4 +1,8 @@
-"""The difference between two computations of the same tensors, in which small values count beside large ones."""
+"""Measures how much two computations of the same tensors differ, such as those of a GPU and of the CPU.
+
+`measure_deviation(found, expected).relative <= TOLERANCE` means that they agree.  Each error is divided by the magnitude of the expected
+value plus that of its neighbours.  So an error in a small value is noticed, even if the tensor also has large values.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ A request stops at the first exit whose normalised entropy is below the threshol
 
     eta(p) = -sum_c p_c ln p_c / ln C        0: certain, 1: uniform over all classes
 
+The build of a model calls `calibrate_thresholds`, and a node calls `run_segment` for its part of a request.
+In shapes, E is the number of exits, N that of examples, and C that of classes.
+The search calls the threshold of the last early exit "inner", and those before it "outer".
+
 Source: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.C (exit when the entropy is below T_n);
 normalised by ln C: the same authors, "Distributed Deep Neural Networks over the Cloud, the Edge and End Devices",
 ICDCS 2017, section III.D.
@@ -63,7 +67,7 @@ def calibrate_thresholds(
     if num_exits == 1:
         return ()
     fewest_correct = int(correct[-1].sum()) - int(max_accuracy_loss * num_examples + 1e-9)
-    best: tuple[float, int, tuple[float, ...]] = (np.inf, 0, ())
+    best: tuple[float, int, tuple[float, ...]] = (np.inf, 0, ())  # (total cost, -number correct, thresholds)
     for outer in product(*_list_candidates(entropies[:-2])):
         found = _find_best_inner(entropies, correct, costs, outer, fewest_correct)
         if found is not None and found[:2] < best[:2]:
@@ -80,13 +84,13 @@ def _find_best_inner(
     this one, so cumulative sums give cost and number correct for all thresholds.
     """
     taken = take_exits(entropies[: len(outer) + 1], outer)
-    left = np.flatnonzero(taken < len(outer))
+    stopped = np.flatnonzero(taken < len(outer))
     staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
     counts, thresholds = _list_thresholds(entropies[-2, order])
-    num_correct = correct[taken[left], left].sum() + correct[-1, staying].sum() + gains[counts]
-    totals = costs[taken[left]].sum() + costs[-1] * len(staying) + counts * (costs[-2] - costs[-1])
+    num_correct = correct[taken[stopped], stopped].sum() + correct[-1, staying].sum() + gains[counts]
+    totals = costs[taken[stopped]].sum() + costs[-1] * len(staying) + counts * (costs[-2] - costs[-1])
     allowed = np.flatnonzero(num_correct >= fewest_correct)
     if not len(allowed):
         return None
@@ -167,6 +171,7 @@ def run_segment(
         spent_s += manifest.sum_reference_s(variant, end, end, candidate)
         position = end
         is_batch = logits.ndim > 0 and len(logits) > manifest.variants[variant].outputs[candidate][0].shape[0]
+        # A request with a batch of inputs never stops early.
         if (
             not is_batch
             and compute_normalised_entropy(manifest.reading.to_logits(logits.reshape(-1)))

@@ -1,5 +1,9 @@
 """Computation of model segments with ONNX Runtime, and of whole models on a backend.
 
+A segment is the stages [start, stop) of one variant, perhaps with the head of an exit. `Engine.run` passes its tensors down like this:
+
+    Engine.run  ->  _Runner, or a _Chain of them  ->  ProviderSession (sessions.py), or BackendSession (backend.py)
+
 Sessions are created when they are first needed, from files that match the manifest's hashes, and then kept. All
 threads share them. A session takes time to load, and has a copy of all weights but those of convolutions. So most segments run as a
 chain of their stages' sessions (`VariantInfo.list_sessions`).
@@ -40,7 +44,7 @@ from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_sharea
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
-if TYPE_CHECKING:  # so that a change of the store does not change the key of a built model
+if TYPE_CHECKING:
     from drlctl.runtime.artifacts.store import StoredModel
 
 LARGE_FACTOR = 4
@@ -75,13 +79,16 @@ class Engine:
         self.num_threads = 1
         self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
         self._refusal = ""
+        """Why the configured backend can never compute this model; else empty."""
         if self._backend_config and self.manifest.models:
             self._backend_config = None
             self._refusal = "a backend cannot compute a combined task; give --backend MODEL=URL for the other models only"
         self.backend: BackendSession | None = None
         self._providers = dict.fromkeys(self.manifest.variants, append_cpu(providers)) if providers else {}
+        """Variant -> its providers in order. If none were given, a variant gets its entry when its first segment is loaded."""
         self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
+        """The loaded segments by (variant, start, stop, exit)."""
         self._sessions: WeakValueDictionary[tuple[str, SegmentFile], _Runner] = WeakValueDictionary()
         """All sessions in memory, by variant and file. The runners keep them."""
         self._loading = threading.Lock()
@@ -183,7 +190,7 @@ class Engine:
         parts = info.list_sessions(start, stop, exit)
         if len(parts) == 1:
             return self._get_session(variant, start, stop, exit)
-        if len(parts) == self.manifest.num_stages:
+        if len(parts) == self.manifest.num_stages:  # the segment has all stages, for which one session may still be better
             with suppress(MissingFile):  # the stages give the same answer
                 if (whole := self._load_whole(variant, exit)) is not None:
                     return whole
@@ -200,7 +207,7 @@ class Engine:
         if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
             return None
         whole = self._get_session(variant, 0, stop, exit)
-        if info.is_worth_a_session(0, stop, whole.shared_bytes):
+        if info.is_worth_a_session(0, stop, whole.shared_bytes):  # the test above had only an estimate of the shared bytes
             return whole
         return None
 
@@ -222,7 +229,7 @@ class Engine:
             except MissingFile:
                 self._providers[variant] = rank_providers(graph)
         session = ProviderSession(graph, self._providers[variant])
-        if session.missing:
+        if session.missing:  # so that no later session tries a provider that this host lacks
             orders = self._providers.items()
             self._providers = {name: tuple(one for one in order if one not in session.missing) for name, order in orders}
         runner = _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
@@ -285,6 +292,7 @@ class _Runner:
         self._shapes = [spec.shape for spec in self._specs]
         self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
+        """Indices of the input tensors that must be finite. A user's network may take NaN and infinity."""
         self._own = OwnInputs(manifest) if manifest.is_input(start) and manifest.own_inputs else None
         self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
 
@@ -302,6 +310,7 @@ class _Runner:
         return unstack(self._compute(stack(rows)), len(rows))
 
     def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
+        """Whether the tensors have exactly the shapes and dtypes that the manifest lists for this cut."""
         return [tensor.shape for tensor in tensors] == self._shapes and [tensor.dtype for tensor in tensors] == self._dtypes
 
     def _compute(self, tensors: Sequence[np.ndarray], *, is_typical: bool = True, is_large: bool = False) -> list[np.ndarray]:

@@ -1,6 +1,9 @@
 """ONNX Runtime sessions on execution providers. A provider that fails is replaced by the next one, and is tried again later.
 
 ONNX Runtime replaces failing providers too, but only for some errors, and it prints to standard output.
+
+An `Engine` (engine.py) describes each segment as a `Graph`, and runs it in a `ProviderSession`. `open_session` loads a graph on one
+provider. `rank_providers` times the providers of this host, if the configuration names none.
 """
 
 from __future__ import annotations
@@ -104,6 +107,7 @@ class ProviderSession:
         self.missing: set[str] = set()
         """Providers that this host does not have."""
         self._failures: dict[str, str] = {}
+        """Provider that has failed -> its error."""
         self._retried: list[str] = []
         """The failed providers that may recover."""
         for provider in providers:
@@ -173,6 +177,7 @@ class ProviderSession:
         self.shared_bytes = sum(map(count_value_bytes, shared))
         """Size of the weights that the session uses without a copy of its own."""
         self._opened = {provider: session}
+        """The session in use, and those that `_run_on_next` has opened on later providers."""
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1] and not self._retried:
             self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened

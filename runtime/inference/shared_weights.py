@@ -26,7 +26,7 @@ CONVOLUTIONS = (b"Conv", b"FusedConv")
 MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
 TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
 DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
-"""Numbers of fields and types. Source: onnx.proto. The package onnx would add 40 MB to a device."""
+"""ONNX's numbers of protobuf fields and of types. Source: onnx.proto. The package onnx has them, but would add 40 MB to a device."""
 _IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], bytes], ort.OrtValue] = WeakValueDictionary()
 """The shared weights in memory, by shape and hash. The sessions keep them alive."""
 
@@ -78,6 +78,7 @@ def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
 
 
 def _read_field(message: bytes, number: int) -> list[Any]:
+    """The values of the field with this number in a protobuf message. Parsed as `Empty`, all its fields are unknown, and so stay raw."""
     return [field.data for field in UnknownFieldSet(Empty.FromString(message)) if field.field_number == number]
 
 
@@ -91,6 +92,7 @@ def _read_tensor(path: Path, tensor: bytes) -> np.ndarray:
 
 
 def _intern_tensor(array: np.ndarray) -> ort.OrtValue:
+    """The process's one copy of a tensor with this shape and these values."""
     key = (array.shape, hashlib.sha256(array.data).digest())
     value = _IN_MEMORY.get(key)
     if value is None:

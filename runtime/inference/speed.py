@@ -1,7 +1,12 @@
 """The speed of this host for one model: measured on random inputs, and then corrected by the times of requests.
 
-A measurement gives the slowdown of each variant, and of each of its stages.  Requests multiply all of them by one factor, because what
-slows a running host, such as heat or another program, slows them all.
+A slowdown is a time on this host, divided by its reference time on the host that built the model.  A measurement gives the slowdown of
+each variant, and of each of its stages.  Requests multiply all of them by one factor, because what slows a running host, such as heat
+or another program, slows them all.  runtime/node/workers/speed_meter.py makes these calls:
+
+    measure_speed, check_speed   time random inputs; the result goes to `SpeedEstimate.set_measured`
+    SpeedEstimate.add            takes the times of a request
+    SpeedEstimate.report         returns the corrected speed, which the node tells other nodes
 """
 
 from __future__ import annotations
@@ -49,6 +54,8 @@ class Timing(NamedTuple):
 def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     """Run each variant as far as the tier can, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
+    # Slowdowns by variant.  `single`: with one thread.  `alone`: with one thread or all, whichever is faster.
+    # `percents` and `in_stages` are the two results of `_compare_stages`.
     single, alone = dict[str, float](), dict[str, float]()
     percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
@@ -80,6 +87,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
 def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
     slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
+    # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.  A backend needs no conversion.
     return _slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
 
@@ -128,6 +136,7 @@ class _Recent:
 
     def __init__(self) -> None:
         self._timings: deque[tuple[float, Timing]] = deque(maxlen=MOST_KEPT)
+        """(time at which it was added, timing), the oldest first."""
 
     def add(self, timing: Timing, at_s: float) -> None:
         if timing.reference_s > 0:
@@ -157,7 +166,7 @@ class _Recent:
             total_s += timing.took_s
             has_recovered = usual * timing.reference_s - timing.took_s >= max(SUDDEN_S, timing.took_s)
             if has_recovered or (len(ratios) >= SUDDEN_RUNS and total_s >= SUDDEN_S):
-                nearest = min(max(usual, min(ratios)), max(ratios))
+                nearest = min(max(usual, min(ratios)), max(ratios))  # `usual`, clipped to the range of the ratios
                 if usual / LARGE_CHANGE < nearest < usual * LARGE_CHANGE:
                     return usual
                 return nearest
@@ -182,6 +191,7 @@ class SpeedEstimate:
         """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads."""
         speed = self._measured or Speed()
         slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
+        # The reference time is scaled by the measurement, so the ratio of the two times is the factor that corrects the measurement.
         self._stages.add(Timing(stages.took_s, stages.reference_s * slowdown), at_s)
         self._decoding.add(decoding, at_s)
 

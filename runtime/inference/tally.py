@@ -1,7 +1,12 @@
-"""The audited answers of one lossy choice, with two sequential tests of whether it keeps a limit on changed answers.
+"""Counts how often a lossy choice changes answers, and tests whether that share stays within the owner's limit.
 
-A choice is trusted when, for each class, a third of the limit is 20 times as likely as the limit itself (Wald, Sequential Analysis, 1947).
-It is withdrawn when a CUSUM test finds a much higher share, in one class or in all together (Page, Biometrika 41, 1954).
+In an audit, a device compares the answer of a lossy choice with the exact answer to the same input (runtime/node/device/auditor.py).
+It adds the result to the choice's `Tally`.  `limit` is the share of each class's answers that may change.  Two sequential tests decide:
+
+    `proves`   The choice is trusted if, for each class, the audits are 20 times as likely with a third of the limit as with the limit
+               (Wald, Sequential Analysis, 1947).
+    `add`      The choice fails if a CUSUM test finds a much higher share than the limit, in one class or in all together
+               (Page, Biometrika 41, 1954).
 """
 
 from __future__ import annotations
@@ -13,6 +18,7 @@ from dataclasses import dataclass, field
 ALL = -1
 """The class number that stands for all classes together."""
 TRUST = math.log(20)
+"""The log-likelihood ratio from which a choice is trusted."""
 ALARM = math.log(1000)
 """The CUSUM threshold.  With a limit of 1 %, four changed answers in a row reach it.  Trust takes 446 unchanged ones of each class."""
 
@@ -39,12 +45,12 @@ class Tally:
 
     def add(self, classes: Collection[int], is_changed: bool, limit: float) -> bool:
         """Count an answer with these classes, and return whether the choice has failed now."""
-        much = min(3 * limit + 0.03, (1 + limit) / 2)
+        bad_share = min(3 * limit + 0.03, (1 + limit) / 2)
         for number in (*classes, ALL):
             counts = self.classes.setdefault(number, ClassCounts())
             counts.num_audited += 1
             counts.num_changed += is_changed
-            counts.suspicion = max(0.0, counts.suspicion + _compare_shares(much, limit, 1, is_changed))
+            counts.suspicion = max(0.0, counts.suspicion + _compare_shares(bad_share, limit, 1, is_changed))
             if counts.suspicion >= ALARM:
                 self.classes = {}
                 self.failed_class = number

@@ -66,6 +66,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _in_memory: dict[Path, tuple[Holder, ...]] = {}
+"""Folder of a keyring -> the keys that this process uses in place of its `allowed.json` (`hold_allowed`)."""
 
 
 class Keyring:
@@ -85,6 +86,7 @@ class Keyring:
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
         self._by_curve_key: dict[bytes, Holder] = {}
         self._state: object = None
+        """The source of `_by_curve_key` at the last reading: the tuple in `_in_memory`, or the state of `allowed.json`."""
         self._check_at_s = 0.0
         self._reading = threading.Lock()
 
@@ -123,7 +125,7 @@ class Keyring:
     def _read(self) -> None:
         state = _in_memory.get(self.folder) or read_file_state(self.folder / "allowed.json")
         if state == self._state:
-            self._state = state
+            self._state = state  # it is equal, but `_get_holders` compares by identity
             return
         try:
             allowed = read_allowed(self.folder)

@@ -11,6 +11,9 @@ Only durations are compared across hosts.
     requests.py             one request, from submission to outcome
     telemetry.py            reports of nodes and links; the observation that a policy decides on
     feedback.py             ended requests for the controller, and drift
+    goals.py                the owner's goals, and how well a device meets each
+    health.py               the problems of a site, and the condition of a node
+    route_map.py            which devices use which edges
     releases.py             the models and policies that a controller gives to its nodes
     control.py              heartbeats, episodes, measurements, status
     artifacts.py            distribution of model files

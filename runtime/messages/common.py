@@ -65,6 +65,7 @@ Version = Annotated[str, msgspec.Meta(max_length=64)]
 
 # ----------------------------------------------------------------
 # Clients choose their request ids freely, so two clients may use the same one. Nodes therefore have ids of their own.
+# A local id has the client's request id in bits 0..49, and the client's number from bit 51 on. Bit 50 is set if there is no client.
 
 NOBODY = -1
 """Client number of probes, training transfers and model files, which belong to no client."""

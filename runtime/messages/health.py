@@ -11,6 +11,7 @@ from drlctl.runtime.messages.common import Count
 MAX_ERROR_CHARS = 500
 Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
 UNREACHED = "does not reach the {}; check that it runs, and the network"
+"""The text of a fault of the kind `link`, after the node's name. It takes the peer, such as "cloud"."""
 
 ProblemKind = Literal[
     "down",

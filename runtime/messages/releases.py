@@ -36,10 +36,11 @@ class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrialTurn(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a trial in which one of the two releases gets the requests."""
+    """A part of a trial in which one release gets the requests. A trial compares a new release, the candidate, with the present one."""
 
     number: Count
     is_candidates: bool
+    """Whether this is the candidate's turn."""
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):

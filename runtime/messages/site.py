@@ -97,7 +97,10 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A command on the controller's host to a device, through the controller.  A part of its order follows, as a tensor of bytes."""
+    """An order from a command on the controller's host to a device, such as to play an episode.  The controller passes it on.
+
+    A part of the encoded order follows, as a tensor of bytes (drlctl/site/devices.py).
+    """
 
     request_id: int
     device: Name

@@ -7,6 +7,8 @@ session ──FitInvite─► edge ──► devices ──Enrolment──► se
 session ──FitQuery──► server ──FitReport──► session              progress
 
 Split and centralised training have further messages (raw_training_data.py), and so have large weights (weights.py).
+The session is the process that starts and follows the job, such as `drlctl fit`. In shapes, P is the number of values that each round
+sends, and F that of the frozen ones.
 """
 
 from __future__ import annotations

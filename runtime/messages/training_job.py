@@ -1,4 +1,7 @@
-"""The configuration of a training job, and the checks that its settings fit together."""
+"""The configuration of a training job, and the checks that its settings fit together.
+
+Start reading at `FitJob`, at the end. Its constructor calls `check_combination`, so a job with contradictory settings cannot be made.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,7 @@ def check_combination(job: FitJob) -> None:
 
 
 AVERAGED = ("federated", "hierarchical")
+"""Architectures in which a server aggregates the clients' updates."""
 NO_OWN_DATA: dict[str, str] = {
     "centralised": "it copies the examples to the server",
     "split": "it sends activations of every example, from which the edge can rebuild it",
@@ -141,7 +145,7 @@ NO_TRANSFER: dict[str, str] = {
     "gossip": "it has no server that could give the base to a peer that joins later",
     "split": "its devices train the lower layers",
 }
-"""Architecture -> why it has no knowledge transfer."""
+"""Architecture -> why it has no transfer learning, that is, no frozen layers."""
 
 
 MOMENTUM_COMPRESSOR = "dgc"

@@ -110,7 +110,7 @@ def build_version(
 
     `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.
     `cache`: a folder for the new files, in place of that of the user's models.
-    Raises InvalidModel for weights that do not fit, and like `find_spec`, `fitted_spec` and `ensure_model`.
+    Raises InvalidModel for weights that do not fit, and like `find_spec`, `make_fitted_spec` and `ensure_model`.
     """
     spec = make_fitted_spec(find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes)
     return NewVersion(spec, build_spec(spec, cache, progress))
@@ -124,7 +124,7 @@ def find_model(name: str, cache: Path | None = None) -> Path | None:
     if name in ZOO:
         directory = _locate_in_zoo(name, cache)
         return directory if is_whole(directory) else None
-    find_spec(name, cache)
+    find_spec(name, cache)  # raises for a name without a specification
     return None
 
 

@@ -50,7 +50,9 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator.
     A device then also uses its edges without asking for their offers."""
     bytes_of: BytesOf = count_sealed_bytes
+    """Tells the size of a message on the wire."""
     read: ReadAnswer = read_answer
+    """Device only: reads the prediction from the output of an exit."""
     ledger: Ledger | None = None
 
 
@@ -89,8 +91,10 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
 
 
 def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
+    """The node's constant properties. Raises InvalidConfig if it would have to compute faster than this host."""
     tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(equipment.models))
+    # the slowdown of the usual machine of this tier, then of each tier above
     slowdowns = [1.0 if equipment.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *above)]
     slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
     if slowdown < 1 and not equipment.is_profiled:
@@ -127,5 +131,6 @@ def _build_peers(config: NodeConfig, equipment: Equipment) -> Peers:
     topology = config.topology
     sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
     has_choice = (len(config.above) > 1 or config.finds_edges) and not equipment.is_profiled
+    # with a choice, the connection is a placeholder without an address, until EdgeChoice has the offer of an edge
     address = "" if has_choice else config.above[0]
     return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), equipment.bytes_of, sender))

@@ -2,7 +2,8 @@
 
     state machine --Send--> this module says when it arrives --> the process or the simulator holds it until then
 
-Each node has its own traces on the way up. Each node below has its own queue for its answers. Links to clients and controllers are real.
+The sender of a message emulates the delay. So a node has its links up, and one link down for each node below, with a queue of its own.
+It learns of the nodes below from their pings and offer queries (`note_message`). Links to clients and controllers are real.
 """
 
 from __future__ import annotations
@@ -21,10 +22,13 @@ from drlctl.runtime.transport.link_rates import check_rate
 from drlctl.runtime.transport.tcp_model import Line
 
 _BELOW = {"edge": "uplink", "cloud": "wan"}
+"""Tier -> the kind of the link that leads to it from the tier below."""
 
 
 @dataclass(slots=True)
 class _Below:
+    """The emulated link down to one node. `kind`: "uplink" or "wan"."""
+
     kind: str
     link: EmulatedLink
     config: LinkConfig
@@ -70,6 +74,7 @@ class EmulatedLinks:
         return (topology.get_uplink(sender, self._config.name) if kind == "uplink" else topology.get_wan(sender)).config
 
     def _get_outward_link(self, link: NamedLink, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
+        """The upward direction of a link, which is added to `known` if it is new; None if the link is real."""
         if link.config.emulated and link.name not in known:
             known[link.name] = EmulatedLink(
                 link.config.rate, make_line(link.config), link.name, "up", self._config.topology.telemetry_period_s
@@ -134,7 +139,10 @@ class EmulatedLinks:
                 link.restart(start.seed, start.zero_s, start.client)
 
     def report_moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
-        """Emulate the kernel before a Tick: a "moving" event for each peer whose tick is due and to which a slow payload moves."""
+        """A "moving" event for each peer whose tick is due while a slow payload is still on its way there. Call it before a Tick.
+
+        On a real link the kernel reports such progress. The event keeps a peer behind a slow link from counting as lost.
+        """
         return [
             ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
             for peer in peers

@@ -3,6 +3,14 @@
     python -m drlctl.runtime.node --config node.json
 
 Prints one JSON line when it is ready. Serves until SIGTERM or SIGINT, with `exit_with_parent` also until its parent ends.
+
+`run_node` builds a NodeLoop and runs it. Each round of this poll loop has three steps:
+
+    1. wait for a message, the result of a thread, or the time of the next Tick
+    2. pass each of them to the state machine as an event (`_handle`)
+    3. perform the returned instructions (`_perform`): send messages, and give slow work to the threads in workers/
+
+Once a second, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
 """
 
 from __future__ import annotations
@@ -105,7 +113,7 @@ class NodeLoop:
         self._in_keyring: tuple[str, ...] = ()
         self._stop_at_s = math.inf
         self._num_stops = 0
-        self._next_memory_s = self._next_speeds_s = self._next_save_s = 0.0
+        self._next_second_s = self._next_speeds_s = self._next_save_s = 0.0
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys))
@@ -185,6 +193,7 @@ class NodeLoop:
         self._stack.close()
 
     def _record_stop(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """Tell the release record if the node ends on purpose, so that this end does not count against its release."""
         if self._num_stops or isinstance(error, Terminated | KeyboardInterrupt):
             self._releases.record.stop()
 
@@ -209,6 +218,7 @@ class NodeLoop:
         return condition
 
     def _follow_membership(self, at_s: float) -> None:
+        """Follow changes of the site's addresses: those of the edges in the keyring, of the controller, and of an edge's cloud."""
         if self._keyring is not None and self._keyring.list_edges() != self._in_keyring:
             self._in_keyring = self._keyring.list_edges()
             self._tell_edges()
@@ -279,7 +289,8 @@ class NodeLoop:
         if endpoint is self._waker:
             self._waker.clear()
         elif endpoint is self._parent:
-            self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2  # nobody is left whom the node could serve
+            # the end of standard input means that the parent has ended; two stops end the node at once
+            self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2
         else:
             for event in self._sockets.read(endpoint):
                 if isinstance(event, events.Received):
@@ -302,7 +313,7 @@ class NodeLoop:
 
     def _tick(self) -> None:
         at_s = time.perf_counter()
-        is_new_second = at_s >= self._next_memory_s
+        is_new_second = at_s >= self._next_second_s
         wants_speeds = at_s >= self._next_speeds_s and self._config.tier != "device"
         if not (is_new_second or wants_speeds or at_s >= self.machine.next_tick_at_s):
             return
@@ -318,7 +329,7 @@ class NodeLoop:
         if not is_new_second:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
-        self._next_memory_s = at_s + 1.0
+        self._next_second_s = at_s + 1.0
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
         self._follow_membership(at_s)
         self._releases.tick(at_s)

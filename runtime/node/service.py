@@ -1,7 +1,10 @@
-"""The service of an edge: offered to devices, and moved to or from another edge. All edges of a site have the same models.
+"""The service of an edge: the offers with which it describes itself to devices, and the move of its devices to another edge.
 
-old edge    CacheQuery --> CachePage        a release with the move --> its offers name the new edge; it still answers requests
-new edge    TakeOver --> CopyCache --> AnswersCopied ... CopyEnded --> done
+A device sends OfferQuery, and gets an Offer with the edge's models and load. A move copies no models, as all edges of a site have the same:
+
+    1. The operator sends TakeOver to the new edge, and repeats it to see the progress.
+    2. The new edge's thread (CopyCache) fetches the old edge's cached answers, one CachePage for each CacheQuery.
+    3. A release names the move. The old edge's offers then name the new edge, but the old edge still answers requests.
 """
 
 from __future__ import annotations

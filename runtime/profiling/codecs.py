@@ -1,4 +1,7 @@
-"""Measurement of codecs on a model's activations: bytes, time in this process, and accuracy."""
+"""Measurement of codecs on a model's activations: bytes, time in this process, and accuracy.
+
+`build_reference_profile` (reference.py) calls `profile_codecs` for each variant.
+"""
 
 from __future__ import annotations
 
@@ -42,24 +45,24 @@ def profile_codecs(
 
     In a cascade of several models, each cut sends the input on to the next model.  So only cut 0 is measured, and the others copy it.
     """
-    files = examples[SPLITS[0]].count_file_bytes() is not None
-    every = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)
-    cuts = {codec: [cut for cut in every if _applies(codec, cut, files=files)] for codec in codecs}
+    has_files = examples[SPLITS[0]].count_file_bytes() is not None
+    measured_cuts = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)
+    cuts = {codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)] for codec in codecs}
     correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
     last = max((cut for found in cuts.values() for cut in found), default=0)
     timed = [engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
-    inputs = slice(max(1, len(engine.manifest.models)))
+    input_cuts = slice(max(1, len(engine.manifest.models)))
     profiles = {}
     for codec in codecs:
         sizes = np.array(measured.cut_bytes)
-        seconds = np.zeros((2, len(measured.cut_bytes)))
+        seconds = np.zeros((2, len(measured.cut_bytes)))  # [encode or decode, cut]
         for cut in cuts[codec]:
             samples = [activations[cut] for activations in timed]
             sizes[cut] = round(float(np.mean([count_work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
             seconds[:, cut] = time_codec(codec, samples)
-        sizes[inputs] = sizes[0]
-        seconds[:, inputs] = seconds[:, :1]
+        sizes[input_cuts] = sizes[0]
+        seconds[:, input_cuts] = seconds[:, :1]
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes.tolist()),
             encode_s=dict.fromkeys(TIERS, tuple(seconds[0].tolist())),
@@ -110,7 +113,9 @@ def _grade_answers(
     ends = engine.manifest.exit_ends
     kind = make_answer_kind(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
+    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the right answers without a codec.
     right = {codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy}
+    # A codec with an estimated loss is not run: that share of the right answers is marked wrong.
     for codec, loss in losses.items():
         for cut in cuts[codec]:
             for row in right[codec][cut]:
@@ -131,6 +136,7 @@ def _grade_answers(
                         right[codec][cut, exit, index] = kind.is_right(engine.run(variant, cut, end, exit, decoded), examples.labels[index])
 
     map_in_threads(answer_example, range(len(examples.labels) if tested else 0))
+    # In a cascade, the cuts between the models send the input, like cut 0.
     for found in right.values():
         found[: len(engine.manifest.models)] = found[0]
     return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}

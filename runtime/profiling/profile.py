@@ -1,6 +1,9 @@
 """The profile: measurements of a model on device, edge and cloud, as a readable JSON file.
 
 It is the model's reference (reference.py) at the speeds that the nodes report, corrected by requests.  Simulators and heuristics read it.
+
+`Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the cuts 0..S, and cut 0 is its input.
+A split is a part of the model's examples, such as "validation" or "test".
 """
 
 from __future__ import annotations
@@ -290,7 +293,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     has_cloud: bool = True
     """False for a system of device and edge.  Its simulated device never reaches a cloud."""
     evidence: dict[str, Evidence] | None = None
-    """As in the manifest."""
+    """A copy of `Manifest.evidence`."""
 
     def scale_times(self, factors: Factors) -> Profile:
         """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""

@@ -87,6 +87,7 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     info = manifest.variants[variant]
     only_last = (*(0.0 for _ in manifest.exit_ends[:-1]), 1.0)
     accuracy = {split: info.accuracy.get(split, only_last) for split in SPLITS}
+    # Placeholder answers: at each exit, the first examples are right, as many as its accuracy says.
     ranks = np.arange(NUM_UNKNOWN_ANSWERS) + 0.5
     return VariantProfile(
         stage_s=dict.fromkeys(TIERS, info.stage_reference_s),

@@ -1,4 +1,10 @@
-"""The start of clients' episodes on one node and on the nodes above it."""
+"""The start of clients' episodes on one node and on the nodes above it.
+
+    StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the rates of its links up (`begin`)
+    EpisodeStarted    comes back down. A node sends it when the nodes above have sent theirs, and the rates are measured (`answer`)
+
+NodeMachine calls these methods. A guest is a client whose episode must not reset what it shares with other clients.
+"""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Announced(msgspec.Struct, frozen=True, kw_only=True):
-    """These edges are announced on the local network now. The device need not trust them."""
+    """These edges are in the device's keyring, or announced on the local network now. The device need not trust them."""
 
     addresses: tuple[str, ...]
     at_s: float
@@ -202,7 +202,7 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
 
     at_s: float
     memory_bytes: int = 0
-    """Peak resident set size; 0: not read again."""
+    """Peak resident set size; 0: not read again. The process reads it once a second, so nodes do their slow chores when it is set."""
     providers: dict[str, tuple[str, ...]] | None = None
     """`model/variant` -> the execution providers of ONNX Runtime that compute it; None: not read again."""
     speeds: dict[str, Speed] | None = None

@@ -36,13 +36,13 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     has_fixed_times: bool = False
     """Whether computations take the expected time, because the tier is emulated or simulated."""
     cores: int = 1
-    """Number of workers, each of which computes one job at a time."""
+    """Number of workers at the start, each of which computes one job at a time."""
     max_waiting: int
     max_input_bytes: float = math.inf
     tenancy: TenancyConfig = ONE_TENANT
     batching: BatchingConfig = NO_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches."""
+    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches. Releases add entries."""
     slowdowns_above: tuple[float, ...] = ()
     """Slowdowns of the usual machines of the tiers above, nearest first."""
     instance: str = ""

@@ -5,4 +5,7 @@
     worker.py         the thread that runs the role's tasks, with the node's trainer (trainers.py), as far as access.py allows
 
 `federated`, `secure`, `split`, `central` and `gossip` each have their roles, tasks and trainers. The other folders are their parts.
+
+A trainer is the object in the training thread that holds a node's networks and data. In texts about invitations and hosts, it is the
+user who starts the job. In shapes, P is the length of the flat weights (common/flat.py), and F the number of frozen values.
 """

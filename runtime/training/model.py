@@ -1,6 +1,14 @@
 """Prepares a training job for a registered model on the trainer's host: builds the initial weights, and saves the result as a state dict.
 
 Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code of its factory.
+
+`build_model_job` takes these steps:
+
+1. Load the network with the weights that the model serves.
+2. Run an example, to find the outputs that are logits and the layers (heads) that compute them.
+3. Build the network as a node will, with heads for the job's classes, and copy the served weights into it.
+4. Check that such a copy gives the served answers, and that a training step works.
+5. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which nodes check their own network.
 """
 
 from __future__ import annotations
@@ -81,6 +89,7 @@ def build_model_job(job: FitJob) -> ModelJob:
     if _compute_logits(network, example).shape != (1, len(classes)):
         raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
     numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))  # the model may have a name twice
+    # Only a copy with the model's own classes can be compared with the served network.
     if classes == known:
         with_own_head = network
     else:
@@ -97,6 +106,7 @@ def build_model_job(job: FitJob) -> ModelJob:
         raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
     _check_step(network, example, spec.name)
     new_classes = [number for number, name in enumerate(classes) if name not in known]
+    # The probe overwrites the weights of `network`, so it comes last.
     facts = replace(facts, new_classes=new_classes, layout=hash_layout(network), probe=probe_network(network, facts.input), **sizes)
     return ModelJob(_change_job(job, facts=facts), (weights, frozen))
 
@@ -201,6 +211,7 @@ def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: to
     num_classes = tensors[outputs[-1]].shape[-1]
     if shapes != {(2, num_classes)}:
         raise InvalidModel(f"{spec.name} must return [N, number of classes] to be trained, got {sorted(shapes)} for two examples")
+    # The heads are the last layers that ran with one output for each class, one layer for each exit.
     heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[-len(outputs) :]
     facts = replace(facts, outputs=outputs, heads=heads)
     return facts, _compute_logits(return_logits(network, facts), example)

@@ -1,4 +1,13 @@
-"""A node's participation in training jobs: one job at a time, in the role that the session assigned."""
+"""A node's participation in training jobs: one job at a time, in the role that the session assigned.
+
+The node's state machine (runtime/node/machine.py) passes training messages, the trainer's results and ticks to its `Participant`.
+
+1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a device.
+2. The server or observer asks the session for the first weights (WeightsQuery).
+3. The training thread gets `Prepare`, and loads the network and the data.
+4. On `Prepared`, the participant creates the role, and answers with FitReady or an Enrolment. The role then gets the job's messages.
+5. FitStop ends the job, and the training thread gets `Forget`.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +77,7 @@ class Participant:
         self._number = 0
         """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
         self._start_requests: list[tuple[bytes, int]] = []
+        """(connection, request id) of each FitStart that waits for its FitReady."""
         self._prepared: Prepared | None = None
         self._role: RoleBase | None = None
         self._is_invited = False
@@ -102,6 +112,7 @@ class Participant:
         return [*self._parts.on_part(event, event.message)]
 
     def _on_whole(self, event: Received) -> list[Instruction]:
+        """Handle a message whose tensors have all arrived."""
         match event.message:
             case FitStart():
                 return self._on_start(event.peer, event.message, event.at_s)
@@ -202,6 +213,7 @@ class Participant:
 
     @property
     def _decides_rounds(self) -> bool:
+        """Whether this node is the job's server or observer, which keeps the records."""
         return self._start is not None and self._start.role in {"root", "observer"}
 
     # ------------------------------------------------------------ large tensors
@@ -266,6 +278,7 @@ class Participant:
         return [*self.abandon(), *self._begin(start, is_invited=True), *self._enrol(job.name)]
 
     def _enrol(self, job: str, prepared: Prepared | None = None, error: str = "") -> list[Instruction]:
+        """Answer an invitation. Without `prepared` and `error`, the answer says that this device is still loading."""
         ready = _as_ready(0, prepared) if prepared is not None else None
         return self._ports.up_control(Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS]))
 

@@ -16,6 +16,7 @@ TALLY_BYTES = 20
 """Size of a client's result on its held-back data. A record has up to two such results per client, each with the client's name."""
 
 BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
+"""Roles of the nodes between the clients and the top. `server` is the edge in split learning; the node that aggregates is `root`."""
 ROLES_DOWNWARDS: tuple[Role, ...] = ("root", "observer", *BETWEEN, "client", "peer")
 
 
@@ -28,6 +29,7 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     clients: tuple[str, ...] = ()
     """Names of the clients whose updates the node waits for, or whose tasks it may repeat."""
     client: int = -1
+    """Index of a client or peer, which selects its part of the data; -1 for other roles."""
 
 
 def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[str, str]) -> dict[str, AssignedRole]:

@@ -1,4 +1,11 @@
-"""Start a training job on running nodes, follow its progress, and restore the roles of restarted nodes."""
+"""Start a training job on running nodes, follow its progress, and restore the roles of restarted nodes.
+
+with FitSession(job, assign_roles(job, upstreams, addresses), start=first_weights) as session:
+    session.start()    # a job on the clients' own data calls `enrol` first
+    report = session.run()
+    weights, frozen = session.download_weights()
+    session.stop()
+"""
 
 from __future__ import annotations
 

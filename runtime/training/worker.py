@@ -71,7 +71,7 @@ ANSWERS: dict[type[TrainingTask], tuple[str, type[TrainingResult]]] = {
     AnswerMasking: ("answer_masking", MaskingAnswered),
     Unmask: ("unmask", Aggregated),
 }
-"""Task -> the trainer's method for it and the type of its result. Each task has all required fields of its result."""
+"""Task -> the trainer's method for it and the type of its result. `make_failed_result` copies a result's required fields from its task."""
 
 
 class Cancelled(Exception):
@@ -90,12 +90,15 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._access = access
         self._leaving = threading.Event()
         self._cancelled_round = -1
+        """The round whose local steps must stop; -1 for none. The poll loop's thread sets it in `submit`."""
         self._trainer: Any = None
         self._folder: Path | None = None
         self._slowdown = 1.0
         self._steps = ShortestDurations()
         self._step_began = (0.0, 0.0)
+        """(`time.perf_counter()`, `busy_s()`) at the start of the current step."""
         self._job = ""
+        """Name of the job during LocalSteps. Empty during other tasks, which report no steps."""
         self._num_steps = 0
         self._reported_at_s = 0.0
 

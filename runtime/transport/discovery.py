@@ -2,6 +2,7 @@
 
 An announcement has the edge's key and addresses, signed with that key. Anybody can send one, so it only says where to look: the
 device decides which keys it trusts, the connection proves the key, and the edge tells its models there.
+An edge runs an `Announcer`, and a device a `Browser` (runtime/node/process.py).
 Sources: RFC 6762 (multicast DNS) and RFC 6763 (service discovery), 2013.
 """
 
@@ -100,7 +101,7 @@ class _Multicast(ABC):
             try:
                 hosts = self._hosts()
                 with contextlib.closing(zeroconf.Zeroconf(interfaces=hosts)) as mdns, self._active(mdns, hosts):
-                    while not self._closing.wait(CALM_S) and self._hosts() == hosts and self._goes_on(mdns):
+                    while not self._closing.wait(CALM_S) and self._hosts() == hosts and self._refresh(mdns):
                         self._changed.wait(CHECK_S)
                         self._changed.clear()
             except (OSError, RuntimeError, zeroconf.Error) as exc:
@@ -113,9 +114,9 @@ class _Multicast(ABC):
 
     @abstractmethod
     def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
-        """Start to use the sockets."""
+        """Start to announce or to browse on newly opened sockets. The returned context ends before they are closed."""
 
-    def _goes_on(self, mdns: Zeroconf) -> bool:
+    def _refresh(self, mdns: Zeroconf) -> bool:
         """Called after each change, and every CHECK_S. False opens the sockets again."""
         return True
 
@@ -152,6 +153,7 @@ class Browser(_Multicast):
         self._trusts = trusts
         self._wake = wake
         self._names: dict[str, None] = {}
+        """The names of the announced services, as an ordered set with the oldest first."""
         self._again_at_s = 0.0
         self.addresses: tuple[str, ...] = ()
         """The addresses that trusted keys have signed, followed by a few with other keys."""
@@ -175,7 +177,7 @@ class Browser(_Multicast):
             del self._names[next(iter(self._names))]
         self._changed.set()
 
-    def _goes_on(self, mdns: Zeroconf) -> bool:
+    def _refresh(self, mdns: Zeroconf) -> bool:
         addresses = extract_addresses((_read_records(mdns, name) for name in self._names.copy()), self._trusts)
         if addresses != self.addresses:
             self.addresses = addresses

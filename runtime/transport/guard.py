@@ -1,5 +1,8 @@
 """Limits on what the peers of a listening socket can make its process hold: messages and connections.
 
+Each `Router` (sockets.py) has a `ConnectionGuard`. The router records the bytes of each peer in a `PeerAccount`. Its watcher thread calls
+`check`, which compares them with the kernel's counts (tcp.py), and closes the connections that exceed a limit.
+
 Trusted connections share one budget for unfinished, unread and unsent messages. The other connections (strangers) share a small one.
 A connection counts as a stranger until it delivers a message with a trusted key, because libzmq does not reveal its key
 earlier. Without keys, any message is enough.
@@ -101,6 +104,7 @@ class ConnectionGuard:
         self.accounts: dict[bytes, PeerAccount] = {}
         """Peer id -> the peer's account."""
         self._trusts_all = False
+        """Whether the socket has keys, the last check found no stranger, and no connection has come since."""
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
         self.displaced_at_s = -math.inf
@@ -141,6 +145,7 @@ class ConnectionGuard:
             return
         self._checked_at_s = now_s
         accounts = {account.fd: account for account in self.accounts.copy().values()}
+        # Bytes by descriptor: of a message that is not complete yet; that a trusted connection holds; that a stranger has exchanged.
         unfinished = {}
         held = {}
         of_strangers = {}
@@ -203,6 +208,7 @@ class ConnectionGuard:
                 host = connections[fd].host
                 by_host[host] += amounts[fd]
                 ranks[fd] = by_host[host]  # what its host still has when it is this connection's turn
+        # The connections with the lowest ranks use up the limit, and all after them are closed.
         for fd in sorted(ranks, key=ranks.__getitem__):
             limit -= amounts[fd]
             if limit < 0:

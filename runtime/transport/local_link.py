@@ -1,4 +1,7 @@
-"""An in-process link from other threads to a device's loop.  It saves two sockets, a thread, and encryption."""
+"""Passes requests from other threads of a device's process to the device's event loop (runtime/node/process.py).
+
+It replaces a `Multiplexer` (multiplexer.py) for a client in the same process.  That saves two sockets, a thread, and encryption.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +44,7 @@ class LocalLink:
         self._open: dict[int, tuple[Future[Reply], float]] = {}
         """Request id -> its reply, and when it counts as lost."""
         self._has_missed = False
+        """Whether the loop has let a request count as lost, and `send` has not found `inbox` empty since."""
         self._closed = threading.Event()
 
     @property

@@ -1,4 +1,11 @@
-"""One connection to a device for the requests of many threads."""
+"""One connection to a device for the requests of many threads.  drlctl/client/submitter.py uses it.
+
+`send` puts a request into `_inbox`, and returns a future.  The multiplexer's own thread moves the request on:
+
+    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the answer completes the future
+
+If the connection breaks, the sent requests go back to `_unsent`, once.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings. The jitter of these pings is the noise
 of that sample. So a sample of a slow link counts almost fully, and the samples of a fast link are averaged.
+runtime/protocol/peers/link_estimate.py calls `add_ping` and `add_sample`, and reads the estimate from `RateFilter.s_per_byte`.
 Source: the arrival-time filter of Google Congestion Control; Carlucci et al., MMSys 2016, section 3.
 
 The compiled simulator compiles this module.
@@ -39,6 +40,7 @@ class RateFilter:
     round_trip_s: float = 0.0
     """Mean round trip of the pings that did not wait behind a payload."""
     deviation_s: float = 0.0
+    """Mean absolute deviation of those round trips."""
     num_pings: int = 0
 
 
@@ -62,7 +64,12 @@ def estimate_noise_s(rate: RateFilter) -> float:
 
 
 def add_sample(rate: RateFilter, num_bytes: float, sending_s: float, at_s: float) -> None:
-    """Add the sending time of a payload. Jitter can make it negative."""
+    """Add the sending time of a payload. Jitter can make it negative. There are three cases:
+
+    1. The sample is within the expected noise. The filter averages it in.
+    2. It is too slow, but one lost packet could explain that. The filter doubts it, and waits for another sample.
+    3. It is the first sample, an outlier that no lost packet explains, or an outlier during a doubt. The estimate restarts from it.
+    """
     rate.variance = min(rate.variance + CHANGE_IN_A_SECOND**2 * max(0.0, at_s - rate.sampled_at_s), 1.0)
     rate.sampled_at_s = at_s
     jitter_s = estimate_noise_s(rate)

@@ -1,4 +1,7 @@
-"""The client side of a connection to a node: requests, measurements and status queries."""
+"""A blocking connection to a node or a controller: it sends one request or query, and waits for the answer.
+
+multiplexer.py is the connection for the simultaneous requests of many threads.
+"""
 
 from __future__ import annotations
 

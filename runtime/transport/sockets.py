@@ -1,4 +1,11 @@
-"""ZeroMQ sockets. No other module imports zmq.
+"""ZeroMQ sockets. Only this module and authentication.py import zmq.
+
+    Context   opens the sockets of a process
+    Router    listens, and serves many peers. A thread of its own limits what they make the process hold (guard.py)
+    Dealer    connects to one router. A watched dealer has a Monitor, which reports when its connection opens and closes
+    Poller    waits until sockets, monitors, a Waker or a Descriptor are readable
+
+A message is a list of frames (frames.py). On the wire, a large frame is divided into parts of PART_BYTES.
 
 The sockets have safe options instead of libzmq's defaults: messages without a route are refused instead of dropped, queues and frames
 are bounded, handshakes and lingering have time limits, nothing is queued for a peer that is not connected, and connections that a
@@ -360,6 +367,7 @@ class Dealer:
         is_ipv6 = place.startswith("tcp://") and needs_ipv6(parse_host(place))
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
         self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
+        """When to check next whether this host has only IPv6; infinite if the address needs no such check."""
         if own is not None:
             use_keys(self._socket, own, server_key)
         self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts) if is_watched else None
@@ -646,7 +654,7 @@ def _attach(sock: zmq.Socket[bytes], verb: str, address: str) -> None:
 def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
     """Receive the frames of the next message. Returns an empty list if it has too many parts, and None if no message waits."""
     frames: list[Frame] = []
-    divided: list[Frame] = []
+    divided: list[Frame] = []  # the parts so far of a large frame
     try:
         while True:
             part = sock.recv(_NOW, copy=False)

@@ -1,6 +1,9 @@
 """The kernel's statistics of TCP connections, and time limits that depend on them.
 
 They tell a slow transfer from a silent peer. Only Linux has them, so on other systems only whole messages show that a peer is alive.
+
+`traffic` reads the counters of one connection. `Dealer.look` (sockets.py) passes them to `ConnectionProgress.look`, and each such call
+is a "look". A "question" is a sent message after which no message has arrived yet.
 """
 
 from __future__ import annotations
@@ -103,18 +106,18 @@ class ConnectionProgress:
         Later messages do not count, because the kernel acknowledges them even if the peer's process hangs.
         """
         before = self._traffic
-        has_part = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
-        is_taken = before.acknowledged_bytes < now.acknowledged_bytes and (
+        answer_is_arriving = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
+        question_is_leaving = before.acknowledged_bytes < now.acknowledged_bytes and (
             now.unsent_bytes > 0 or before.acknowledged_bytes < self._question_end
         )
-        has_gap = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
+        is_recovering = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
         if self._has_question and (not self._question_end or now.unsent_bytes):
             self._question_end = max(now.written_bytes, before.written_bytes + self._new_bytes)
         self._traffic = now
         self._new_bytes = 0
         self._heard_at_s = at_s if self._has_message else self._heard_at_s
         self._has_message = False
-        is_moving = has_part or is_taken or has_gap
+        is_moving = answer_is_arriving or question_is_leaving or is_recovering
         if self._has_question:
             self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
         return is_moving

@@ -113,7 +113,7 @@ def send_payload(
     else:
         most_bytes = math.inf
     _shrink_window(line, at_s)
-    round_s = sent_s = max(at_s, line.free_at_s)
+    round_s = sent_s = max(at_s, line.free_at_s)  # each pass of the loop sends one window, from the time `round_s` on
     left_bytes = num_bytes
     while left_bytes > 0:
         part_bytes = min(left_bytes, line.window_bytes, most_bytes)
@@ -122,6 +122,7 @@ def send_payload(
         left_bytes -= part_bytes
         line.window_bytes = max(line.window_bytes, 2 * part_bytes)
     line.free_at_s = sent_s
+    # Keys modulo 4 keep the random numbers apart: 0 for requests, 1 for control messages, 2 for payloads without a request.
     key = 4 * number if number >= 0 else _make_time_key(trace, at_s) + 1
     if line.loss:
         late_s = round_trip_s * _count_lost_round_trips(line.loss, min(num_bytes, most_bytes), hash_to_fraction(~trace.salt, key))

@@ -1,6 +1,9 @@
 """The objects that Frigate finds in the outputs of its five types of ONNX models, as rows of runtime/inference/boxes.py.
 
 Source: frigate/util/model.py and frigate/detectors/plugins/onnx.py of Frigate 0.18.
+
+drlctl replaces Frigate's own detector, so it copies Frigate's thresholds and its way of removing duplicates.
+A row is x1, y1, x2, y2, class, confidence.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ LAYOUTS_OF_TYPE = {
     "dfine": ("torchvision",),
     "rfdetr": ("detr", "rt-detr"),
 }
+"""Frigate's `model_type` -> the layouts of runtime/inference/boxes.py that it covers, the default first."""
 
 
 def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -> np.ndarray:
@@ -51,5 +55,6 @@ def select_objects(candidates: np.ndarray, layout: str, size: Size) -> np.ndarra
         found[:, :2] = np.maximum(found[:, :2], 0)
         found[:, 2:4] = np.minimum(found[:, 2:4], size[::-1])
     # Frigate ignores the classes, and gives OpenCV the second corner in place of the size.
+    # So six columns in front have the boxes as OpenCV sees them, all of class 0.  They are cut off afterwards.
     compared = np.column_stack([found[:, :2], found[:, :2] + found[:, 2:4], np.zeros((len(found), 2))])
     return drop_duplicates(np.hstack([compared, found]), MAX_OVERLAP)[:, 6:]

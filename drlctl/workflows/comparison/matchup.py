@@ -1,4 +1,8 @@
-"""Set up an evaluation: policies in this process, live nodes and the simulator."""
+"""Set up a live comparison of policies as a `Matchup`: the policies, and the functions that start the nodes and the simulator.
+
+`drlctl evaluate` and `drlctl demo` call `open_live_matchup`, and pass its result to `compare`, which runs the episodes.
+The other public functions make the parts of a comparison.  simulation.py and on_site.py use them too.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ CHOICE_SEEDS = range(600_000, 600_064)
 
 @contextlib.contextmanager
 def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None) -> Iterator[Matchup]:
-    """An evaluation on live nodes and in the simulator, which is valid inside the `with` block.
+    """Make the `Matchup` of these policies, which is valid inside the `with` block.  No node starts yet.
 
     `scenario` comes from `adapt_for_evaluation`; `names` are policies (policies.py), to which the bundle is added.
     Each heuristic chooses among all valid decisions or those of the catalogue, as it is defined.
@@ -83,7 +87,8 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
         yield Matchup(
             scenario=scenario,
-            policies=attach_tau_rules(names, live, rules, learned) | observing,  # a device shows no observations to a rule for tau
+            # A device shows no observations to a rule for tau.  So a policy with such a rule decides in this process.
+            policies=attach_tau_rules(names, live, rules, learned) | observing,
             make_system=make_system,
             simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
@@ -105,7 +110,10 @@ def _find_best_heuristic(scenario: Scenario, profile: Profile, heuristics: Mappi
 
 
 def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[str]) -> set[str]:
-    """The heuristics that the names need, the user's own among them.  Raises InvalidInput unless a name is of one, or in `others`."""
+    """The built-in and the user's own heuristics in `names`, without their rules for tau.
+
+    `others`: further valid names, such as `learned`, which the result leaves out.  Raises InvalidInput for an unknown name.
+    """
     return strip_tau_rules(names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]) - {*others}
 
 

@@ -1,4 +1,11 @@
-"""`drlctl evaluate --site` as functions: a site's policy against the heuristics, in the site's world and on its machines."""
+"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics, in the simulator and on the site's machines.
+
+The command first fits the site's world, a scenario and a profile, to its recorded requests (training/measured_site.py).  Then:
+
+1. `plan_comparison` chooses the policies, and fits the bundle to the site.
+2. `simulate_site` compares all of them in that world.  With --simulated, no live step follows.
+3. `evaluate_site` calls `simulate_site`, and then runs some of the policies on the site's devices, among them the best heuristic.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +52,7 @@ class SiteComparison(NamedTuple):
 
     site: MeasuredSite
     bundle: Path
-    """The bundle as the usual device would use it."""
+    """Folder of the bundle, after `MeasuredSite.fit_bundle` has fitted it to the site's limits and speeds."""
     names: list[str]
     """All policies, for the simulator."""
     live_names: list[str]
@@ -87,7 +94,10 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
 
 
 def _find_chooser(chooser: str, names: Sequence[str]) -> str:
-    """The released rule, class or agent on this host.  A release has only the name and the hash of a file."""
+    """The name or file on this host of the rule, class or agent that a release calls `chooser`.
+
+    A release has only the name and the hash of a file.  So the file must be among `names`, or in the current folder.
+    """
     name = chooser.partition("@")[0]
     is_here = name == chooser or Path(name.partition(":")[0]).is_file()
     for target in [*names, name] if is_here else names:
@@ -139,6 +149,7 @@ def evaluate_site(
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))
     decisions = build_cost_model(profile, scenario)
+    # The part only serves to make the policies, so it has no episodes.
     part = SimulatedPart(scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0))
     policies = {name: policy for name, (policy,) in make_part_policies(part, decisions).items() if name in names}
 
@@ -177,6 +188,7 @@ def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
     else:
         longest_gap_s = 1 / scenario.workload.rate_per_s
     usual = min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S / longest_gap_s)))
-    evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))  # it takes time from services here
+    # Busy processors take time from the site's services, so they are kept awake only if the scenario asks for it.
+    evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))
     scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)
     return Pair(adapt_for_evaluation(scenario), site.live_profile)

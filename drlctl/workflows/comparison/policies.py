@@ -120,7 +120,7 @@ def attach_tau_rules(
 ) -> dict[str, EvaluatedPolicy]:
     """The policies of these names, after `strip_tau_rules` has checked them.
 
-    `rules`: the result of `tau_rules`.  `learned`: the result of `make_learned_rule`.
+    `rules`: the result of `make_tau_rules`.  `learned`: the result of `make_learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
     policies = dict[str, EvaluatedPolicy]()

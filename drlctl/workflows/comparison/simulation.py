@@ -1,4 +1,9 @@
-"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of simulated episodes."""
+"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of simulated episodes.
+
+`evaluate_simulated` describes the whole comparison as one `SimulatedPart`, which has names and bundles in place of policies, so that
+another process can run it.  For a Ray cluster, the episodes are divided into several parts.  `simulate_parts` runs the parts and joins
+their results.  The summary, with a check of the goals if there are any, goes into a new run folder.
+"""
 
 from __future__ import annotations
 
@@ -181,7 +186,10 @@ def _find_heuristics(part: SimulatedPart) -> set[str]:
 
 
 def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
-    """Name in the results -> the name with `learned`, and the bundle of each training seed."""
+    """Name in the results -> (the name as the user gave it, such as `learned, tau 5`; the bundle of each training seed).
+
+    The two names differ if there are several groups of bundles.  A group's first path then replaces `learned` in the results.
+    """
     names = [name for name in part.names if name.partition(", ")[0] == LEARNED] or [LEARNED]
     groups = _group_bundles(part.bundles)
     return {name.replace(LEARNED, label, 1): (name, trainings) for label, trainings in groups.items() for name in names}

@@ -1,4 +1,6 @@
-"""The results of the job of `drlctl up`: its weights are kept, and a job on the served model releases each better version.
+"""Run the training job of `drlctl up` while its site serves requests.  The command calls `attend_job`.
+
+If the job trains another model than the served one, only its last weights are kept.  Otherwise each better version is released:
 
 round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run folder
 """

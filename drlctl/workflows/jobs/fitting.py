@@ -1,4 +1,9 @@
-"""`drlctl fit` as functions: run training jobs on nodes that it starts or that run already, and keep the results."""
+"""`drlctl fit` as functions: run training jobs, and keep their results in a run folder.
+
+fit               starts nodes on this host, which divide one data set, and runs one job or several on them
+fit_on_machines   runs one job on the running nodes of a site, where each device has its own data
+resume            continues an interrupted run of either kind
+"""
 
 from __future__ import annotations
 
@@ -89,7 +94,7 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clien
     if not ledger.remaining:
         note(f"run {path} is finished")
         return ledger.run
-    start = _start_again(jobs[0])
+    start = _reload_initial_weights(jobs[0])
     if jobs[0].data.is_own:
         return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
     check_data(jobs[0])
@@ -116,7 +121,7 @@ def read_jobs(folder: RunFolder) -> list[FitJob]:
     return [decode_config(job, FitJob, str(path)) for job in read_json(path, list[dict[str, Any]], "the jobs of a run of `drlctl fit`")]
 
 
-def _start_again(job: FitJob) -> tuple[np.ndarray, ...]:
+def _reload_initial_weights(job: FitJob) -> tuple[np.ndarray, ...]:
     """The initial weights of a run's model.  Raises InvalidInput if this host's model of that name has changed since the run began."""
     again, start = resolve_job(job)
     facts = msgspec.structs.replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance

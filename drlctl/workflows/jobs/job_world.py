@@ -1,6 +1,13 @@
-"""The world in which a site's policy learns tau: the requests of one usual device, beside the model's last job.
+"""Build the world (scenario and profile) in which a site's policy learns tau: one usual device, beside the model's last training job.
 
-One job tells little about other taus.  So the devices repeat its beginning with each, and those weights are discarded.
+site_tau.py calls `build_job_world`, which has these steps:
+
+1. Read the model's last job (site_job.py).
+2. Get a profile of the job, which predicts its times and its loss for any tau.  The profile is kept from an earlier call, or fitted to
+   new short runs, or else fitted to the rounds of the last job alone.
+3. Choose the length of an episode, and the weight of the job's loss in the cost.
+
+One job tells little about other taus.  So in the short runs the devices train with several taus, and the trained weights are discarded.
 """
 
 from __future__ import annotations
@@ -40,9 +47,9 @@ UNREACHABLE_ACCURACY = 2.0
 
 
 def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
-    """A site's world with the last job of its model; None if it has had none.  It prints what is measured and what is assumed.
+    """Add the last job of its model to a site's world; None if the model has had no job.  Prints what is measured and what is assumed.
 
-    `may_measure`: whether the devices may train.  Otherwise the measurements of the last such call hold.
+    `may_measure`: whether the devices may train in short runs.  If not, the measurements of an earlier call are used, if there are any.
     Raises InvalidInput for a job that the simulator does not model, or that has too few rounds.
     """
     scenario, profile = world
@@ -123,8 +130,8 @@ def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progres
     machines = select_machines(site, last.rounds[-1].clients, needs_cloud=False)
     step_s = measure_step_s(last.rounds)
     transfer_s = median(record.transfer_s for record in last.rounds)
-    places = np.unique(np.linspace(0, len(config.taus) - 1, config.num_recordings).round().astype(int))
-    rules = [make_fixed_tau(fit, config.taus[place]) for place in places]
+    tau_indices = np.unique(np.linspace(0, len(config.taus) - 1, config.num_recordings).round().astype(int))
+    rules = [make_fixed_tau(fit, config.taus[index]) for index in tau_indices]
     if can_adapt_tau(fit):
         rules.append(replace(fit.tau, rule="adaptive"))
     rules.append(make_fixed_tau(fit, config.held_out_tau))

@@ -1,4 +1,8 @@
-"""Run a job on the clients' own data, on nodes that run already."""
+"""Run a training job on the running nodes of a site, where each client trains on its own data.
+
+`run_on_machines` opens two sessions.  The first enrols the clients: each loads its data, and the answers tell at which edge it is.
+The second assigns the roles by these edges, and runs the rounds.  At the end, the first session stops the job on all nodes.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def run_on_machines(
 ) -> tuple[RoundRecord, ...]:
     """Run the job to its end, from its start or its saved state, write the state dict to `result`, and return the records of all rounds.
 
-    `on_round` gets the job with its rounds so far, unless its server has lost the first loss in a restart.
+    `on_round` gets the job with its rounds so far.  It is not called if the job's server has lost the initial loss in a restart.
     The nodes are free for other jobs afterwards. They keep the job's state unless it is done.
     Raises InvalidInput if a node refuses the job, PeerLost if a server or too many clients are away, NotAllowed and RoundFailed.
     """
@@ -54,6 +58,7 @@ def run_on_machines(
 
     def keep_round(record: RoundRecord, report: FitReport) -> None:
         epoch_steps = max(1, *(one.ready.num_examples // job.local.batch_size for one in clients if one.ready is not None))
+        # If the job counts epochs, the kept tau is the number of steps of the largest client.
         rounds.append(replace(record, tau=job.local.epochs * epoch_steps or record.tau, held_back={}, comparison=None))
         if report.initial_loss is not None:
             on_round(SiteJob(job=job, initial_loss=report.initial_loss, rounds=tuple(rounds), epoch_steps=epoch_steps))

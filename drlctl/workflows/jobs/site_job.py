@@ -1,4 +1,8 @@
-"""The last job of each model of a site, and the released policy's part in the next one."""
+"""Keep the last training job of each model of a site, and let the released policy decide the tau of a new job.
+
+A running job saves its rounds as a `SiteJob`.  `drlctl train --site` simulates that job to learn tau (job_world.py).
+When `drlctl fit` prepares the next job on the site, it calls `hand_tau_to_policy`.
+"""
 
 from __future__ import annotations
 
@@ -61,12 +65,12 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
 
     `given`: the keys that the owner has set.  Raises InvalidConfig for a decided tau that no policy would decide, and InvalidRelease.
     """
-    is_wanted = job.tau.rule == "decided"
-    if not is_wanted and {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}.intersection(given):
+    demands_policy = job.tau.rule == "decided"
+    if not demands_policy and {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}.intersection(given):
         return job
     releases = ReleaseFolder(site)
     if not releases.find_present():  # a trainer's host
-        if is_wanted:
+        if demands_policy:
             raise InvalidConfig("fit.tau.rule is 'decided', which needs the site's releases: give --tau, or run this on its first machine")
         note("only a job from the site's first machine uses a learned tau")
         return job
@@ -77,7 +81,7 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
             return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
         if policy.chooser and find_rule(policy.chooser) is None:  # an own class may decide tau
             return job
-    if is_wanted:
+    if demands_policy:
         raise InvalidConfig(NOBODY_DECIDES)
     return job
 

@@ -1,7 +1,10 @@
 """Profile the training job of a scenario: record live rounds without requests, and fit the convergence model to them.
 
-The scenario's nodes give the times of a round, and two runs that validate the model.  The model needs many more rounds, and the loss does
-not depend on their times.  So those are recorded on nodes without emulation, which are much faster.
+The convergence model predicts the job's loss for any taus.  `profile_job_live` records two groups of runs:
+
+1. Two held-out runs on the scenario's nodes.  They give the times of a round, and validate the convergence model.
+2. The runs to which that model is fitted.  The fit needs many rounds, and the loss does not depend on their times.
+   So these runs use nodes without emulation, which are much faster.
 """
 
 from __future__ import annotations
@@ -117,7 +120,10 @@ def describe_job_profile(measured: JobProfile) -> list[str]:
 def _record(
     scenario: Scenario, nodes: RunningNodes, runs: Sequence[_Run], share_of: Callable[[RoundRecord], float], progress: Progress
 ) -> list[Recording]:
-    """Record each run for `job.record_s`, or until the shares of its rounds add up to 1."""
+    """Record each run for `job.record_s`, or until the shares of its rounds add up to 1.
+
+    `share_of`: the share of a complete run that a round stands for.  If it is always 0, only the time ends a run.
+    """
     job = make_live_job(scenario, nodes)
     assert job is not None
     assert scenario.job is not None

@@ -1,4 +1,7 @@
-"""Builds a scenario from a site's recorded requests: its devices and edges, and traces of their arrivals and links.
+"""Build a scenario that replays a site's recorded requests: its devices and edges, and traces of their arrivals and links.
+
+A `Timeline` holds the requests of one device.  From the timelines, `fit_site_world` (training/measured_site.py) gets the workload with
+`replay_arrivals`, and the nodes and links with `replay_topology`.  `keep_world` saves a world, which is a scenario with its profile.
 
 Any device can report anything, so each figure is held within the limits of a scenario.
 """
@@ -53,11 +56,12 @@ class Timeline:
 
     def __init__(self, requests: Sequence[Recorded]) -> None:
         # A stalled link delays reports, so only the device's own clock has the true gaps.  That clock begins anew at each boot.
-        # Its distance to the controller's is the least one of all later reports.
+        # A delay only increases the offset to the controller's clock.  So a request gets the least offset of its own and all later reports.
         own_s = np.array([request.observation.at_s for request in requests])
-        distance_s = np.array([request.at_s for request in requests]) - own_s
+        offset_s = np.array([request.at_s for request in requests]) - own_s
+        # An observation has the time that was left until the deadline.  The request has waited for the rest since its arrival.
         waited_s = np.array([request.ended.deadline_s - request.observation.deadline_s for request in requests]).clip(0, LONGEST_GAP_S)
-        at_s = own_s + np.minimum.accumulate(distance_s[::-1])[::-1] - waited_s
+        at_s = own_s + np.minimum.accumulate(offset_s[::-1])[::-1] - waited_s
         self.name = requests[0].device
         self.requests = [requests[index] for index in at_s.argsort()]
         num_gaps = [1 + request.num_omitted for request in self.requests[1:]]
@@ -77,10 +81,11 @@ class Timeline:
         self._reference_s = reference_s
 
     def list_working(self, request: Recorded) -> list[RouteView]:
-        """The routes that could have answered this request.
+        """The routes that could have answered this request in time, as far as the device saw.
 
-        Simulated machines have constant speeds.  So the uplink of an edge that is slower than usual passes only as many pictures as
-        the edge computes.  It is down if the edge needs over half of the deadline.
+        Simulated machines have constant speeds, so a slow uplink stands in for an edge that is over twice as slow as usual.
+        That uplink passes only as many inputs as the edge computes.  A route is left out if its uplink has stalled, or if such an
+        edge needs over half of the deadline.
         """
         working = []
         num_bytes = request.observation.file_bytes or request.observation.tensor_bytes or math.inf
@@ -136,7 +141,7 @@ class RecordedLink(NamedTuple):
     """A link as some devices have seen it."""
 
     traces: list[dict[str, list[float]]]
-    """The lines of a trace file, one for each device."""
+    """The lines of a trace file, one for each device: the times "t" in seconds, and the rate "mbps" from each time on."""
     rate_bytes_per_s: float
     """The median rate while the link was up."""
     delay_s: float
@@ -184,12 +189,15 @@ def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedL
 
 
 def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None]) -> RecordedLink | None:
-    """Trace a link from when it is first up; None if it never is.  `find_views` gives [] while it is down, and None if that is unknown."""
+    """Trace a link from when it is first up; None if it never is.
+
+    `find_views` picks the link from the working routes of a request.  It returns [] if the link is down, and None if that is unknown.
+    """
     traces = []
     views = []
     down_s = total_s = 0.0
     for device in devices:
-        periods: list[tuple[float, float]] = []
+        periods: list[tuple[float, float]] = []  # (seconds, bytes per second)
         steps_s = device.gaps_s.clip(max=LONGEST_STEP * device.gaps_s.mean())
         for request, step_s in zip(device.requests, steps_s, strict=False):
             found = find_views(device.list_working(request))

@@ -1,4 +1,7 @@
-"""The profile of a model on a site: its reference, at the speeds that the nodes have reported, corrected by one device's requests.
+"""Fit a model's profile to a site.  `fit_site_world` (training/measured_site.py) passes the recorded requests of one device.
+
+The start is the reference profile, which describes the model on this host.  `fit_to_requests` gives it the sizes of the real inputs,
+scales its times to the speeds that the nodes have reported, and corrects speeds, links and overheads by the requests' measured times.
 
 Any device can report anything, so each figure is a median or a trimmed mean.
 """

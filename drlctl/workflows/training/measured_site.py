@@ -1,4 +1,13 @@
-"""One model of a site as its controller has seen it: the scenario and the profile that fit the recorded requests."""
+"""Fit a world to one model of a site: a scenario and a profile with which the simulator imitates the site's machines, links and load.
+
+`drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_world`, which has these steps:
+
+1. Read the present release, the site's description, and the requests that the controller has recorded.
+2. Choose the devices to simulate, and replay their arrivals.  With too few requests, let the devices send probes instead.
+3. Fit the profile to the requests of the usual device, which is the one with the median speed (profiles/site_profile.py).
+4. Replay the nodes and links (profiles/recorded_world.py).
+5. Add the work of other models and devices as background load.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +59,7 @@ MOST_REQUESTS = 10_000
 FEWEST_REQUESTS = 100
 """Fewest requests of all devices together.  They give the mean arrival rate to about a tenth."""
 FEWEST_OF_DEVICE = 20
+"""A device is simulated only if it reached an edge at so many of its recorded requests."""
 STALE_S = 24 * 3600.0
 """A device does not count if its last request is so much older than that of another."""
 QUIET_FACTOR = 10
@@ -69,6 +79,7 @@ class MeasuredSite(NamedTuple):
     policy: ModelPolicy
     """The released policy."""
     reference: Profile
+    """The model's profile on this host, before it is fitted to the site."""
     model_dir: Path
     devices: Sequence[Timeline]
     """The recorded requests of each device, in the order of the scenario's devices."""
@@ -108,7 +119,7 @@ class MeasuredSite(NamedTuple):
 
 
 def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
-    """Fit a world to the recorded requests for a model, by default the site's first.  With too few, its own requests measure the devices.
+    """Fit a world to the recorded requests for a model, by default the site's first.  With too few requests, the devices send probes.
 
     `settings` change that world, as in `override_settings`.  `only_connected`: leave out the devices that do not answer now.
     Raises InvalidRelease without a site, InvalidInput for another model or if no device can be used, InvalidConfig and SystemFailure.
@@ -157,6 +168,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     load = _estimate_other_load(recorded, devices, len(names)) / profile.machines["edge"].cores.number
     if len(names) == 1:  # so whatever else the edge reports is in no record
         load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
+    # The user's settings apply once more, so that they override what was fitted.
     without_job = [setting for setting in settings or () if not setting.startswith("job")]
     scenario = override_settings(replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))), without_job)
     if leave_out_reuse(described) != described:
@@ -246,7 +258,7 @@ def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timel
     num_unrecorded = max(0, num_devices - MAX_RECORDED_DEVICES)
     load = 0.0
     for one in recorded:
-        weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES
+        weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES  # its own load, and its share of the unrecorded devices
         load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.gaps_s.sum())
     return load
 
@@ -271,6 +283,6 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
 
 
 def tune_rule(name: str, site: Path, model: str) -> str:
-    """Tune a rule in the world of a site's model, and return it as a chooser.  Raises as `fit_site_world`."""
+    """Tune a rule in the world of a site's model, and return the text by which a release names it.  Raises as `fit_site_world`."""
     scenario, profile = fit_site_world(site, model).pair
     return format_tuned(TUNED[name](scenario, profile, build_catalogue_costs(scenario, profile)))

@@ -37,7 +37,6 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     bundle: str
     """Folder of the bundle."""
-    digest: str
     scores: dict[str, float]
     """Mean cost per request on the held-out episodes, by policy."""
     seconds: float
@@ -70,7 +69,6 @@ def train_part(part: Part, progress: Progress) -> Trained:
     return Trained(
         seed=training.seed,
         bundle=str(folder / BUNDLE_NAME),
-        digest=manifest.digest,
         scores=manifest.scores,
         seconds=result.seconds,
         gain_fraction=result.gain_fraction,

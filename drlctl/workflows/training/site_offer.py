@@ -1,4 +1,7 @@
-"""The comparison that decides whether `train --site` offers its policy: it must not lose to the one that the site uses."""
+"""Decide whether `drlctl train --site` offers its new policy for a release: it must not clearly cost more than the policy in use.
+
+Both policies run on the same new simulated episodes: first with the site's recorded links and loads, then with varied ones.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,11 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
 
 
 def may_offer(site: MeasuredSite, path: Path) -> bool:
-    """Whether the bundle in this folder is not clearly dearer, both in the recorded world and in variations of it.  Prints the costs.
+    """Whether the bundle in `path` may be released.  Prints the costs.  Raises OSError.
 
-    If it is dearer but decides tau, it takes over the released network for requests, and is offered for its tau.  Raises OSError.
+    It may if it clearly costs more in neither comparison, or if the site runs a class or agent that cannot be compared here.
+    A dearer bundle that decides tau is offered too if the site runs a network: `path` is then overwritten with the released network
+    for requests and the new one for tau.
     """
     profile = site.pair.profile
     scenario = fix_prices(*site.pair)

@@ -1,4 +1,12 @@
-"""A request on its device, from its arrival to its outcome, as in runtime/node/device."""
+"""The compiled simulator's device: a request from its arrival to its outcome, as in runtime/node/device.
+
+loop.py calls the handlers in this order.  A request that the device computes alone has no `on_answer`.
+
+    on_arrival --> on_decided --> on_computed --> on_answer --> end
+
+A request is open from its admission to its end.  A backup is a computation on the device that stands in for the answer from above.
+The device may start one if that answer is overdue (`on_hedge_due`), if the request is refused on its way up, or if the edge is lost.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +62,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
 
 
 def _allocate_request(world: World, node: int) -> SimulatedRequest:
+    """Take a free place of `world.requests`, or the next unused one, and reset its record for a new request of this device."""
     env = world.env
     place = env.first_free
     if place == NO_REQUEST:
@@ -189,6 +198,7 @@ def _is_late_above(world: World, request: SimulatedRequest) -> bool:
     slack_s = request.expires_at_s[DEVICE] - now_s - needed_s
     lag_s = link_estimate.estimate_lag_s(world.hops[request.hops[UPLINK]].estimate, max(0.0, slack_s), now_s)
     backlogs_s = expect_backlogs(world, request.hops[UPLINK], request)
+    # The wait on edge or cloud: its backlog, but at most the work of this device there, minus the time that the request is on its way.
     wait_s = 0.0
     if work_s[EDGE]:
         wait_s = max(wait_s, min(backlogs_s[0], edge_s) - (needed_s - work_s[EDGE] - work_s[CLOUD]) - lag_s)
@@ -218,6 +228,7 @@ def _on_refusal(world: World, request: SimulatedRequest) -> None:
 
 
 def _has_time(world: World, request: SimulatedRequest) -> bool:
+    """Whether the device can still compute its fastest backup, which is the last one, before the deadline."""
     backup_s = world.backups_s[-1] * _get_time_factor(world, request)
     return hedging.may_begin(_get_backlog_s(world, request), backup_s, request.expires_at_s[DEVICE] - world.env.now_s)
 
@@ -266,6 +277,7 @@ def on_hedge_due(world: World, node: int) -> None:
 
 
 def _compute_backup(world: World, request: SimulatedRequest) -> None:
+    """Let the device answer a request itself. A cascade has its first model's answer already; other requests queue a backup."""
     if request.demand.is_unsure:
         request.backup_path = request.exit_path
         end(world, request, True)
@@ -280,7 +292,7 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
     work_s = factor * (world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes)
     if workers.offer_job(world, request.nodes[DEVICE], request.place, work_s, request.expires_at_s[DEVICE]):
         return
-    if request.is_held[UPLINK]:
+    if request.is_held[UPLINK]:  # the device has refused the backup, but the answer from above may still come
         request.backup_path = -1
     else:
         end(world, request, False)
@@ -360,7 +372,7 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
 
 
 def set_rest(world: World, node: int) -> None:
-    """Fit the time between a device's heartbeats to its requests and its budget."""
+    """Set the rest, which is the pause between a device's heartbeats, from its recent requests and its budget."""
     env = world.env
     device = world.devices[node]
     idle_after_s = env.constants.idle_after_s

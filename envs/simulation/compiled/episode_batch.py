@@ -1,4 +1,8 @@
-"""One episode of the compiled simulator in N environments: observations, decisions, and outcomes."""
+"""One episode of the compiled simulator in N environments: observations, decisions, and outcomes.
+
+`VectorSim` calls `start`, and then `observe` and `decide` for each request.  This module is the numpy side of the compiled loop (loop.py):
+it owns the arrays of the state, grows them when the loop asks for room, and prices the requests that have ended.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +55,12 @@ class EpisodeBatch:
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
         self._forever = np.full(num_envs, np.inf)
         self._nobody = np.zeros(num_envs, np.int64)
+        """Zeros [N], for indices that are unused or that select the only row."""
         self._ended = np.empty(0, make_dtype(EndedRequest))
         topology = setup.scenario.topology
         num_nodes = topology.num_devices + topology.num_edges + 1
         num_hops = len(setup.connections)
+        # The tree of timers has twice as many entries as leaves.  The leaves are the nodes, rounded up to a power of two.
         self._timers = np.repeat(pack_records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
         self._forks: Worlds | None = None
         self.worlds = Worlds(
@@ -180,7 +186,7 @@ class EpisodeBatch:
             reasons, num_ended = compile_loop().advance_all(worlds, turn, self._ended, num_ended)
             if not reasons:
                 return worlds, _copy_records(self._ended[:num_ended])
-            # a ring keeps all its entries in place if it is repeated
+            # A list grows by appending a copy of itself.  So every position of a ring buffer still finds its entry after the wrap-around.
             names = [name for reason, name in _GROWN.items() if reasons & reason]
             worlds = worlds._replace(**{name: _double(getattr(worlds, name)) for name in names})
             if reasons & loop.AGGREGATED and self.job is not None:

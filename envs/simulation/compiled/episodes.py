@@ -90,16 +90,19 @@ class Pool:
         """[P] the training job's other clients in each episode; empty without a job."""
 
     def _build_hops(self, scenario: Scenario, seed: int) -> np.ndarray:
+        """The initial Hop records of one episode.  It also appends the rates of their links to `_rates`."""
         topology = scenario.topology
         overheads = self._setup.profile.overheads
         connections = self._setup.connections
         zero_s = compute_time_zero_s(topology)
         edges = topology.list_names("edge")
         links = [topology.get_wan(lower) if lower in edges else topology.get_uplink(lower, upper) for lower, upper in connections]
+        # The name of each link -> the first hop that uses it.  Only that hop gets the link's upward direction.
         by_link = {link.name: index for index, link in reversed(list(enumerate(links)))}
         kinds = [("wan" if lower in edges else "uplink", link.config) for (lower, _), link in zip(connections, links, strict=True)]
         rows = {kind: row for row, kind in enumerate(dict.fromkeys(kinds))}
         heartbeat = Heartbeat(topology.telemetry_period_s, topology.silence_s)
+        # Hops with the same kind and configuration of link start from one record, and so have the same downward rates.
         downs = [(self._draw_direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]
         hops = pack_records(
             [

@@ -1,4 +1,8 @@
-"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/protocol/peers/connection.py."""
+"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/protocol/peers/connection.py.
+
+A parameter `index` is the number of a hop in `world.hops`. A transfer is a payload that was sent up and is not yet acknowledged.
+Several hops of a node may share one link. Their `owner` hop then keeps the transfers of all of them (`Hop` in state.py).
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ def queue_payload(world: World, direction: Direction, num_bytes: int, request: i
 
 
 def expect_ack(world: World, index: int, num_bytes: int) -> int:
-    """Note a payload that is sent up now, and return its number."""
+    """Add a transfer for a payload that is sent up now. Returns its number, which the acknowledgement repeats."""
     now_s = world.env.now_s
     hop = world.hops[index]
     owner = world.hops[hop.owner]
@@ -148,7 +152,7 @@ def send_probe(world: World, index: int) -> None:
 
 
 def is_lost(world: World, index: int) -> bool:
-    """At a tick that is due: whether the upper node is lost now."""
+    """Update a hop's heartbeat at a tick that is due, and return whether the upper node is lost now."""
     now_s = world.env.now_s
     hop = world.hops[index]
     beat = hop.heartbeat
@@ -241,7 +245,7 @@ def note_message(hop: Hop, at_s: float) -> None:
 
 
 def on_ack(world: World, index: int, number: int) -> None:
-    """The payload with this number has arrived."""
+    """Remove the transfer with this number, and update the link estimates. A number without a transfer, such as -1, has no effect."""
     hop = world.hops[index]
     owner = world.hops[hop.owner]
     transfers = world.transfers[hop.owner]

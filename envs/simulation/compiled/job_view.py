@@ -7,6 +7,7 @@ import numpy as np
 from drlctl.runtime.training.federated.job_view import TAU_VALID_S
 
 _NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT = range(7)
+"""Rows of a round.  Its weights arrive at _LANDED.  _LASTED, _DROP (of the loss) and _DRIFT describe the round before it."""
 
 
 class JobObserver:
@@ -18,6 +19,7 @@ class JobObserver:
     def __init__(self, num_envs: int) -> None:
         self._present, self._before = np.zeros((2, 7, num_envs))
         self._decided, self._decided_at_s = np.zeros((2, num_envs))
+        """[N] each: the number of the round in which a decision last set tau, and the time of that decision."""
 
     def start(self, tau: np.ndarray, loss: np.ndarray) -> None:
         """Begin the first round, whose weights are on the device at time 0; `tau` and `loss` [N]."""

@@ -1,6 +1,14 @@
 """The event loop of one environment, and the entry points that run it for N environments. compiler.py compiles the entry points.
 
-Lists have a fixed size here. If one might overflow, a function returns early with that reason, and goes on when it is called again.
+`EpisodeBatch` calls `advance_all` for each decision. In every environment, `_advance` then takes these steps:
+
+1. `_decide` applies the decision to the request that was observed last.
+2. `_run` handles timers, events and background requests in the order of their times, until the next request arrives.
+3. `_take_ended` writes the outcomes of the requests that have ended.
+4. `_observe` lets the next request arrive, and writes its observation.
+
+Lists have a fixed size here. If one might overflow, `advance_all` returns early with that reason. The caller grows the list, and calls it
+again to go on. A fork is a copy of the environments, in which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
 """
 
 from __future__ import annotations
@@ -52,6 +60,7 @@ def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple
     """
     all_reasons = 0
     for index in range(len(worlds.envs)):
+        # After an early return, skip the environments that have already observed their next request.
         if worlds.envs[index].num_arrived <= turn.num_decided:
             reasons, num_ended = _advance(get_world(worlds, index), turn, index, ended, num_ended)
             all_reasons |= reasons
@@ -128,7 +137,7 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
     env.undecided = NO_REQUEST
     request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
     if demands[request.exit_path].top > DEVICE and accounts.is_used_up(world.devices[request.nodes[DEVICE]].balance.traffic):
-        request.exit_path = env.constants.first_backup
+        request.exit_path = env.constants.first_backup  # the budget for traffic is spent, so the device computes
     mean = demands[request.exit_path]
     per_byte = per_file_byte[request.exit_path]
     demand = request.demand
@@ -211,6 +220,7 @@ def _copy(source: Any, target: Any, num: int) -> None:
 
 
 def _run(world: World, arrival_s: float) -> int:
+    """Simulate until `arrival_s`, or if that is infinite until all requests have ended. Returns the reasons for an early return, or 0."""
     env = world.env
     until_s = env.zero_s + arrival_s
     while until_s < math.inf or env.num_open:
@@ -224,7 +234,7 @@ def _run(world: World, arrival_s: float) -> int:
                 return MORE_REQUESTS
             return 0
         env.now_s = max(env.now_s, at_s)
-        node = world.timers[1].node
+        node = world.timers[1].node  # the root of the tree is the earliest timer
         if what == _EVENT:
             event = take_event(world)
             node = _on_event(world, event)
@@ -301,9 +311,9 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(world, event)
-    elif kind < state.ACK:
+    elif kind < state.ACK:  # PING or PROBE
         servers.on_ping(world, event)
-    elif kind <= state.LOSS:
+    elif kind <= state.LOSS:  # a message on its way down
         _receive_from_above(world, event)
     elif kind == state.DECIDED:
         device.on_decided(world, world.requests[event.request])
@@ -333,7 +343,7 @@ def _receive_from_above(world: World, event: ScheduledEvent) -> None:
     if event.kind == state.RESULT:
         hops.charge_traffic(world, event.hop, accounts.estimate_traffic(world.env.constants.result_bytes))
         link_estimate.on_answer(hop.estimate, world.env.constants.result_bytes, event.time_s, event.at_s)
-    if event.kind <= state.PONG:
+    if event.kind <= state.PONG:  # ACK or PONG
         hops.on_report(world, hop, event, event.kind == state.PONG)
         hops.on_ack(world, event.hop, event.transfer)
     elif hop.lower < len(world.devices):

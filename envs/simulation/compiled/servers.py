@@ -1,4 +1,8 @@
-"""The edges and the cloud, as in runtime/node/server.py."""
+"""The compiled simulator's edges and cloud, as in runtime/node/server.py.
+
+loop.py calls `on_work` when a request arrives at a server, and `on_computed` when the server's job is done. An edge that sends the
+request on to the cloud passes the reply down in `on_answer`. `on_ping` answers a heartbeat with the server's reports.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     is_refused = has_job and not workers.offer_job(world, node, request.place, work_s, due_at_s)
     ack = hops.send_down(world, event.hop, ACK, NO_REQUEST)
     ack.transfer = event.transfer
-    request.received_at_s[tier - 1] = event.at_s
+    request.received_at_s[tier - 1] = event.at_s  # `tier - 1` is the hop below this tier: UPLINK or WAN
     request.acknowledged_at_s[tier - 1] = ack.at_s
     workers.report_queue(server, world.env.now_s, ack.queue)
     if is_refused:
@@ -89,6 +93,7 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
 
 
 def _answer(world: World, link: int, kind: int, request: SimulatedRequest) -> None:
+    """Send a result, refusal or loss down the request's UPLINK or WAN. `time_s` is when a reply as small as an Ack would arrive."""
     dwell_s = world.env.now_s - request.received_at_s[link]
     hops.send_down(world, request.hops[link], kind, request.place).time_s = request.acknowledged_at_s[link] + dwell_s
 
@@ -122,7 +127,7 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     pong.above.others_share = contention.compute_others_share(server.jobs, hop.jobs_above, now_s)
     hop.window = contention.count_node(server.below, hop.window, now_s)
     pong.above.num_others = contention.count_others(server.below)
-    if hop.lower >= len(world.devices):
+    if hop.lower >= len(world.devices):  # only a device gets the rest of the report
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0

@@ -124,6 +124,7 @@ def _build_demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray
     for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
         mean[field] = np.transpose([getattr(cost_model, name) for name in names])
         per_byte[field] = np.transpose([cost_model.per_file_byte[name] for name in names])
+    # On the direct route the cloud is the first server, so its demands move to the place of the edge.
     for direct in (mean[first_direct:], per_byte[first_direct:]):
         direct["top"] = np.minimum(direct["top"], EDGE)
         direct["sent_bytes"][:, WAN] = 0.0
@@ -144,12 +145,14 @@ class Answers:
         owners = np.array(cost_model.exit_path_decision)
         exits = np.array(cost_model.exit_path_exit)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
+        """[D] the first exit path of each decision."""
         self._several = cost_model.num_exit_paths > cost_model.num_decisions
         self._step = _find_path_offsets(cost_model, profile, split, self.num_examples) if self._several else None
         self._expected = np.array(cost_model.expected_error) if expected else None
         self._late_error = np.array(cost_model.late_error) if expected else None
         self._first_of_path = self._first[owners]
         decisions = cost_model.decisions
+        # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)

@@ -2,7 +2,9 @@
 
 Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come first. A hop is the connection from
 a node to one above. Hops are numbered in the order of their lower nodes, the home edge of a device first.
-Times are those of the event-driven simulator.
+Times are on the same virtual clock as in the event-driven simulator: an episode starts at `Environment.zero_s`.
+
+Start reading at `World`, which holds all records of one environment.
 """
 
 from __future__ import annotations
@@ -109,6 +111,7 @@ class SimulatedRequest:
     backup_path: int
     """The exit path of the device's backup computation, or the decided one if a cascade's unsure answer is used; else -1."""
     is_open: bool
+    """Whether the device has admitted the request, and it has not ended."""
     is_decided: bool
     """Whether the device has begun to carry out the decision."""
     is_held: Annotated[list[bool], 2]
@@ -177,10 +180,12 @@ class NodeWorkers:
     max_waiting: int
     jobs: RecentJobs
     below: NodeCount
+    """The count of the nodes below that have recently sent a heartbeat."""
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
     waiting_s: float = 0.0
+    """The total work of the jobs that wait."""
     done_at_s: float = math.inf
     """When the next job ends."""
     idle_at_s: float = 0.0
@@ -195,6 +200,7 @@ class NodeTimer:
 
     at_s: float = math.inf
     what: int = 0
+    """The kind of the timer, such as `_DEADLINE` in loop.py."""
     node: int = 0
 
 
@@ -240,6 +246,7 @@ class ScheduledEvent:
     time_s: float
     """For work, its time budget. For a ping or pong, when the ping was sent. For a result, when an empty result would arrive."""
     was_alone: bool
+    """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent the ping."""
     queue: QueueReport
     above: AboveReport
 
@@ -349,16 +356,19 @@ class DeviceState:
     router: Router
     balance: Accounts
     counted_at_s: float = 0.0
+    """When `balance` was last brought up to date."""
     busy_until_s: float = math.inf
     num_arrived: int = 0
     num_open: int = 0
     first_open: int = NO_REQUEST
+    """The place of the oldest open request. `SimulatedRequest.following` leads to the others."""
     next_hedge_at_s: float = math.inf
     arrivals_per_s: float = 0.0
     arrived_at_s: float = -math.inf
     used_at_s: float = math.inf
     radio_free_at_s: float = -math.inf
     heartbeat_joules: float = 0.0
+    """Radio energy of heartbeats and probes, which the next admitted request pays for."""
     trends: DeviceTrends = field(default_factory=DeviceTrends)
 
 
@@ -409,6 +419,7 @@ class World(NamedTuple):
     rates: Sequence[float]
     background_s: Sequence[float]
     backups_s: Sequence[float]
+    """The usual device's time for each backup decision, from the most accurate to the fastest."""
 
 
 class Worlds(NamedTuple):

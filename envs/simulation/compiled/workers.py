@@ -1,4 +1,12 @@
-"""The workers of the nodes. Each computes one job at a time, and jobs start in the order of their arrival."""
+"""The workers of the nodes. Each computes one job at a time, and jobs start in the order of their arrival.
+
+A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps around:
+
+    first - num_running ... first - 1      the jobs that run
+    first ... first + num_waiting - 1      the jobs that wait
+
+The last functions keep the time of a training job's local steps, which run only while the device computes no request.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +54,7 @@ def offer_job(world: World, node: int, request: int, work_s: float, due_at_s: fl
 def get_job(world: World, node: int, turn: int) -> QueuedJob:
     """A job of the node's ring."""
     jobs = world.jobs[node]
-    return jobs[turn & (len(jobs) - 1)]
+    return jobs[turn & (len(jobs) - 1)]  # the length is a power of two
 
 
 def start_next(world: World, node: int) -> None:
@@ -58,6 +66,7 @@ def start_next(world: World, node: int) -> None:
         workers.num_waiting -= 1
         workers.waiting_s = workers.waiting_s - job.work_s if workers.num_waiting else 0.0
         job.started_at_s = env.now_s
+        # A job that is not alone has only one thread, and so takes `speedup` times as long.
         job.done_at_s = env.now_s + job.work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
         workers.first += 1
         workers.num_running += 1
@@ -98,7 +107,7 @@ def measure_running_s(world: World, node: int, request: int) -> float:
 
 
 def _remove(world: World, node: int, turn: int) -> None:
-    """Remove a running job. The one at the ring's end takes its place."""
+    """Remove a running job. The running job at the lowest position takes its place, so that no gap remains."""
     workers = world.nodes[node]
     job = get_job(world, node, turn)
     last = get_job(world, node, workers.first - workers.num_running)

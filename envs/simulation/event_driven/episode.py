@@ -1,5 +1,7 @@
 """One event-driven episode: the nodes, the devices' clients, and the background load.
 
+`EventSystem` and `EventSim` call `take_next_request`, answer it with `decide`, and collect the outcomes with `take_ended`.
+
 The overheads of the runtime (profile.Overheads) are added as follows: `base_s` between a device's observation and the decision, or before
 the outcome of a request without a decision; `uplink_s` and `wan_s` half before a payload is sent and half after the result.
 """
@@ -108,6 +110,7 @@ class EventEpisode:
         topology = self._constants.topology
         zero_s = compute_time_zero_s(topology)
         first_s, edges_s, *others_s = draw_first_pings_s(topology, seed)
+        # In the order of `nodes`: the cloud, the edges, the devices.
         starts_s = [BOOT_S, *[edges_s] * topology.num_edges, first_s, *others_s]
         if not self._constants.profile.has_cloud:
             del starts_s[0]

@@ -1,4 +1,8 @@
-"""Variants of a training job: each architecture and each technique, all else equal."""
+"""The jobs that `drlctl study fit` compares: one for each architecture and each training technique, all else equal.
+
+A variant here is a training job, not a form of a model.  Each is the base job as plain federated learning, with a few fields changed.
+The dicts in this module hold such changes: field of `FitJob` -> its value.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,9 @@ PRETRAINED = "digits-pretrained"
 SECURE: dict[str, Any] = {
     "secure_aggregation": True, "compressor": "identity", "privacy": None, "aggregator": "fedavg", "sample_fraction": 1.0
 }  # fmt: skip
+"""Switches secure aggregation on, with plain FedAvg of uncompressed updates from all clients."""
 OPEN: dict[str, Any] = {"secure_aggregation": False}
-"""For techniques that need single updates, which secure aggregation hides."""
+"""Switches secure aggregation off, for techniques that need to see single updates."""
 
 RATIOS_DB = (-30.0, -20.0, -10.0, 10.0)
 """Signal-to-noise ratios of the jobs with over-the-air aggregation."""
@@ -86,7 +91,7 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
             "aggregator": "fedavg",
             **OPEN,
         },
-        **_list_computation_aware(base),
+        **_list_straggler_and_air_variants(base),
     }
     return tuple(
         msgspec.structs.replace(fixed, name=name.replace(" ", "-").replace(",", ""), **changes)
@@ -95,7 +100,7 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
     )
 
 
-def _list_computation_aware(base: FitJob) -> dict[str, dict[str, Any]]:
+def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
     """Rounds that do not wait for the slowest client, and over-the-air aggregation.  Private data have no copies."""
     plain = {**SECURE, "secure_aggregation": False, "local": msgspec.structs.replace(base.local, momentum=0.0)}
     rules = {"slowest left out": "leave_out", "backup copies": "backup", "gradient coding": "coded"}

@@ -1,4 +1,8 @@
-"""The check of goals in the simulator: whether a policy meets them, and what it gains without each, or with other budgets."""
+"""The check of goals in the simulator: whether a policy meets them, and what each goal costs.
+
+`check_goals` simulates the policy with the scenario's goals.  It then changes one goal at a time: it leaves the goal out, or multiplies
+a budget by each of `FACTORS`.  `report_goals` shows these rows in the report of a simulated comparison.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ class GoalRow(msgspec.Struct, frozen=True):
     """The results with the given goals, or with one of them changed."""
 
     changed: str
+    """The name of the changed goal; empty for the goals as given."""
     factor: float
     """The factor by which the changed goal is multiplied; 0 if that goal is left out."""
     latency_s: float

@@ -1,4 +1,4 @@
-"""Policies on hundreds of simulated episodes, without nodes.
+"""Run policies on hundreds of simulated episodes, without nodes.  `simulate` returns the `Results` of each policy.
 
 All policies of a comparison run in the same simulator, because the mean costs in the two simulators can differ by about a percent.
 The compiled simulator is used if it can run all policies.  Otherwise the event-driven one is, which takes a tenth of a second per episode.
@@ -72,7 +72,7 @@ class Clairvoyant:
     def reset(self, seed: int) -> None:
         """Start the episode of this seed; for `choose`, also those of the next seeds."""
         self._episode = self._seeds.index(seed)
-        self._requests = iter(self._plan[self._episode :].T)
+        self._requests = iter(self._plan[self._episode :].T)  # the plan has indices of `decisions`, [episodes, requests]
 
     def decide(self, observation: Observation) -> Decision:
         """The planned decision."""
@@ -137,6 +137,10 @@ def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], po
 
 
 def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy) -> Results:
+    """Run one policy on all these episodes at once in the compiled simulator.  A step decides one request of each episode.
+
+    The results go straight into columns of the shape [1, episodes, requests], without records.
+    """
     decider, tau, rule = (evaluated.policy, evaluated.tau, evaluated.rule) if isinstance(evaluated, WithTau) else (evaluated, None, None)
     policy = cast(BatchPolicy, decider)
     sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))

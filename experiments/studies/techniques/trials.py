@@ -3,6 +3,8 @@
 Compression and early exits run on the device alone, partition and codecs on a split between device and edge.  The split is the one with
 the lowest predicted latency on idle links.  Techniques of a node (caches, filters, batches, tenants, routes) get inputs or loads
 on which they have an effect; off and on get the same ones.
+
+In the code, `home` is the decision to compute on the device alone, and `away` the decision to compute on the edge alone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Accuracy and cost of settings and strategies, computed from the answers to every frame in every view."""
+"""Accuracy and cost of a camera's settings and strategies, computed from recorded answers.  No request is sent here.
+
+A view is a model at a resolution, and run.py records its answer to every frame.  A setting analyses every n-th frame in one view.
+The golden setting analyses every frame in the first view, and its objects count as the truth.
+A strategy either keeps one setting (`score_fixed`), or chooses anew in each window of frames (`score_retuned`).
+"""
 
 from __future__ import annotations
 
@@ -121,6 +126,7 @@ class CameraTuner:
             expected = self._answers[self.golden.view][frame].objects
             count = len(found) + len(expected)
             num_objects += count
+            # F1 times the number of objects on both sides is twice the number of matches.  So the sums give the F1 of all frames.
             num_matched += round(count * match_objects(found, expected))
         accuracy = num_matched / num_objects if num_objects else 1.0
         costs = [msgspec.structs.astuple(self._answers[view][frame].cost) for view, frame in {*shown, *tried}]

@@ -45,8 +45,9 @@ class TrialRun(NamedTuple):
 
 
 def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
-    """The settings for the outputs by precedence, with those of the graph and the assumed ones, and how the outputs are read.
+    """Work out what the outputs mean.  Returns all sources of settings, the strongest first, and how the outputs are read.
 
+    The returned sources are the given and published ones, and new ones for what the trial run shows and for what is assumed.
     `given`: the user's options.  Raises InvalidInput if the outputs cannot have this meaning.
     """
     known, _ = merge([given, *published])
@@ -61,12 +62,15 @@ def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> 
         return _interpret_boxes(sources, seen)
     names = known.output.split(",") if known.output else list(seen.outputs)
     reading = Reading(outputs=tuple(_find_index(name, seen) for name in names))
-    KINDS[str(answer)].summarise([seen.outputs[name] for name in names])
+    KINDS[str(answer)].summarise([seen.outputs[name] for name in names])  # only as a check: it raises if the outputs do not fit
     return sources, reading
 
 
 def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
-    """Infer the kind of the answer.  The result has no settings if another source already gives the kind."""
+    """Infer the kind of the answer.  The result has no settings if another source already gives the kind.
+
+    `given`: the user's options.  `known`: these options merged with the published settings.  The first rule that applies decides.
+    """
     if given.boxes and not given.answer:
         return Source(OPTION, Settings(answer=BOXES))
     if seen.has_labels:
@@ -119,6 +123,7 @@ def _is_row(tensor: np.ndarray) -> bool:
 
 
 def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
+    """Find the output with the scores of the classes, and whether these are logits or probabilities.  `sources[0]` has the options."""
     known, _ = merge(sources)
     name = _find_scores_name(known, seen)
     if name is None:
@@ -162,7 +167,7 @@ def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source
     sources = [*sources, Source(ASSUMED, Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap))]
     names = known.output.split(",") if known.output else _list_layout_outputs(name, seen)
     reading = _make_reading(merge(sources)[0], [_find_index(each, seen) for each in names])
-    find_objects(list(seen.outputs.values()), reading, seen.size)
+    find_objects(list(seen.outputs.values()), reading, seen.size)  # only as a check: it raises if the layout does not fit
     if known.classes and layout.classes:
         axis, others = layout.classes
         count = seen.outputs[names[0]].shape[axis] - others

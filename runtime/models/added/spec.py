@@ -1,6 +1,13 @@
 """The specification of a user's trained network, from the options, from what its maker has published, and from one run.
 
-An ONNX file needs no torch.
+`drlctl models add` calls `add_spec`, and builds the model from the result.  The steps are:
+    1. Find the network, and the settings that its maker has published (published.py).
+    2. Find the user's examples: pictures, sounds or arrays.
+    3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
+    4. Run the network once, and work out what its outputs mean (meaning.py).
+    5. Complete the preprocessing of pictures, refuse options without an effect, and choose the variants.
+
+Settings travel as lists of `Source`, in which the first source with a value wins.  An ONNX file needs no torch.
 """
 
 from __future__ import annotations
@@ -62,6 +69,7 @@ HUB_FACTORY = f"{hub.__name__}:network"
 _OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
 """The options whose names are not those of their settings."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
+"""The settings that say what the outputs mean."""
 
 
 class _Network(NamedTuple):
@@ -111,7 +119,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_pictures):
         raise InvalidConfig("--epochs needs labelled pictures; give them with --data")
-    spec, sources, example = _add_inputs(_make_plain_spec(target, network, options), network, data, options)
+    spec, sources, example = _add_inputs(_make_plain_spec(network, options), network, data, options)
     spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
     if spec.pictures is not None:
@@ -130,6 +138,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     """Raise InvalidConfig for an option that has no effect on this model."""
     pictures = spec.pictures or PictureSpec()
     own = spec.own_inputs[0]
+    # What a model needs, in words -> (the settings that need it, whether this model has it)
     needs = {
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
         "a crop to a smaller input": (("resize",), pictures.fit == "crop" and pictures.resize >= min(spec.input.shape[2:], default=0)),
@@ -210,14 +219,14 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
     return _Data(source, None, sounds, has_pictures=bool(source) and not sounds)
 
 
-def _make_plain_spec(target: str, network: _Network, options: ModelOptions) -> ModelSpec:
+def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
     """The specification without its inputs and the meaning of its outputs."""
     base = ModelSpec(
         name="network",
         factory=network.factory,
         arguments=network.arguments or {},
         graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
-        input=make_tensor_spec(np.empty(0)),
+        input=make_tensor_spec(np.empty(0)),  # a placeholder until `_add_inputs`
         variants=("fp32",),
         pooling=network.pooling,
         metadata=network.metadata or {},
@@ -241,10 +250,10 @@ def _import_torch() -> ModuleType:
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
     """The specification with its inputs, which are arrays, pictures, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
-    wants_pictures = data.has_pictures or _says(options.settings, (*PICTURE_SETTINGS, "boxes"))
+    wants_pictures = data.has_pictures or _sets_any(options.settings, (*PICTURE_SETTINGS, "boxes"))
     if wants_pictures and (data.arrays or data.sounds):
         raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
-    may_take_pictures = wants_pictures or (not data.source and _says(known, PICTURE_SETTINGS))
+    may_take_pictures = wants_pictures or (not data.source and _sets_any(known, PICTURE_SETTINGS))
     picture = (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None
     spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, picture)))
     if data.arrays is not None:
@@ -323,7 +332,7 @@ def _find_own_inputs(
     return infer_module_inputs(arrays, options, picture)
 
 
-def _says(settings: Settings, names: Sequence[str]) -> bool:
+def _sets_any(settings: Settings, names: Sequence[str]) -> bool:
     return any(getattr(settings, name) is not None for name in names)
 
 
@@ -355,7 +364,8 @@ def _add_meaning(
     try:
         sources, reading = find_meaning(given, [in_file, *network.published], seen)
     except InvalidInput as exc:
-        described = [source.origin for source in network.published if _says(source.settings, _MEANING)]
+        # The published settings may be wrong for these outputs, so try again without those that give a meaning.
+        described = [source.origin for source in network.published if _sets_any(source.settings, _MEANING)]
         if not described:
             raise
         others = [Source(origin, replace(settings, **dict.fromkeys(_MEANING))) for origin, settings in network.published]
@@ -384,7 +394,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
         if len(outputs) < 2 or len(kinds) > 1:
             shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
             raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
-        outputs = dict([outputs.popitem()])
+        outputs = dict([outputs.popitem()])  # only the last exit
     size = (spec.input.shape[2], spec.input.shape[3]) if spec.pictures is not None else None
     return types, TrialRun(outputs, last, size, spec.has_labels)
 

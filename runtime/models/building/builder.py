@@ -1,6 +1,13 @@
 """Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and measure them.
 
-The graphs come from from_onnx.py or from_torch.py.  Only the latter needs torch.
+The untouched model is the network before any cut or conversion, and its answers are the reference.
+from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
+    1. Cut the graph, and write it as the exact variant.  Cuts that change an answer are dropped (checked_variants.py).
+    2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
+    3. Write the lossy variants, such as int8.
+    4. For a user's network with data, label unlabelled examples with its answers, and look for wrong settings (doubts.py).
+    5. Measure times and accuracies (measure.py).
+    6. Test how many answers each lossy choice changes (evidence.py), unless the model has no data or comes with drlctl.
 """
 
 from __future__ import annotations
@@ -70,6 +77,7 @@ class Original(NamedTuple):
     """A model before it is cut."""
 
     forms: dict[str, Exported]
+    """Form of the network, such as "dense" or "pruned" (runtime/models/spec/variant_names.py) -> its graph."""
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
     """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
@@ -91,14 +99,14 @@ def write_model(
     progress("cutting, and comparing with the untouched model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
-    tested = None
-    if graph is not None:
+    tested = None  # all test examples, if fitting exits has read a larger sample than the model keeps
+    if graph is not None:  # else the model is offloaded as a whole
         extended = add_ordered_exits(spec, graph, splits["train"])
         if extended is not graph:
             variants.replace_exact(extended, graph)
         elif spec.is_untouched and spec.dataset is not None and manifest.answer == CLASS and not spec.has_exits:
             progress("fitting early exits", 0.1)
-            if (found := _add_paying_exits(spec, graph, variants)) is not None:
+            if (found := _add_worthwhile_exits(spec, graph, variants)) is not None:
                 extended, splits = found
                 tested = splits["test"]
                 splits["test"] = tested.select_rows(np.arange(min(len(tested.labels), SIZES["test"])))
@@ -116,7 +124,10 @@ def write_model(
 
 
 def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts: Sequence[int] = ()) -> StagedGraph:
-    """Fit the exits that the user asked for, unless they were trained with the network.  Raises InvalidConfig and InvalidModel."""
+    """Fit the exits that the user asked for, unless they were trained with the network.  Raises InvalidConfig and InvalidModel.
+
+    `cuts`: where the exits branch off; by default they divide the FLOPs evenly.  Returns `graph` itself if no exit is added.
+    """
     if not spec.num_exits or len(graph.exit_ends) > 1:
         return graph
     fitter = ExitFitter(graph, spec.reading, make_converter(spec))
@@ -124,7 +135,7 @@ def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts
     return fitter.extend()
 
 
-def _add_paying_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[StagedGraph, dict[str, Examples]] | None:
+def _add_worthwhile_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[StagedGraph, dict[str, Examples]] | None:
     """Add the worthwhile exits to the exact variant.  Returns its graph and the larger sample that was read; None if no exit is added."""
     _, splits = examples_of(spec, EXIT_SIZES)
     try:
@@ -150,6 +161,7 @@ def _test_lossy_choices(
     An added model keeps too few examples for a bound on each class, so its data are read again.  `tested`: the test examples, if they
     were already read for fitting exits.
     """
+    # `seen` are the inputs that have calibrated variants or exits, so they are no evidence.
     if tested is None:
         seen = take_calibration_inputs(splits["train"])
     else:
@@ -338,6 +350,7 @@ def _add_answers(
     splits = dict(splits)
 
     def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
+        """The summary of the untouched model's answer at its last exit, and the scores of a classifier."""
         outputs = original.answer(examples.inputs(index))[-1 if len(manifest.exit_ends) > 1 else 0 :]
         return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
 

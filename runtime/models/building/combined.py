@@ -111,6 +111,11 @@ def _describe_input(model: Manifest) -> str:
 
 
 def _write_variant(folders: Sequence[Path], models: Sequence[Manifest], variant: str, directory: Path) -> VariantInfo:
+    """Write the files of one variant of the task, and map each segment to one of them.
+
+    A segment that ends with exit e is the file of model e.  A segment without an exit passes the input on.
+    The last model is the exception: it is the last stage, so the head of the last exit only passes its logits on.
+    """
     inputs = models[-1].inputs
     logits = (TensorSpec(shape=(1, len(models[-1].classes)), dtype="float32"),)
     last = len(models)
@@ -148,7 +153,7 @@ def _embed_weights(model: onnx.ModelProto, weights: dict[str, np.ndarray]) -> No
             tensor.CopyFrom(numpy_helper.from_array(weights[tensor.name], tensor.name))
 
 
-class _Steps:
+class _OperatorChain:
     """A chain of new operators in a graph.  `name`: the tensor at the end of the chain."""
 
     def __init__(self, graph: onnx.GraphProto, name: str, position: int) -> None:
@@ -157,6 +162,7 @@ class _Steps:
         self.name = name
 
     def add(self, operator: str, *constants: np.ndarray, output: str = "", **attributes: Any) -> None:
+        """Append an operator whose inputs are the end of the chain and `constants`."""
         output = output or f"drlctl.task.{len(self._graph.node)}"
         tensors = [numpy_helper.from_array(array, f"{output}.{number}") for number, array in enumerate(constants)]
         self._graph.initializer.extend(tensors)
@@ -174,7 +180,7 @@ def _adapt(model: onnx.ModelProto, manifest: Manifest, given: TensorSpec) -> Non
         raise InvalidModel(f"{manifest.model} has the ONNX opset {opset}, but a task needs at least {_FIRST_OPSET}; export it again")
     if manifest.pictures is not None:
         _take_pictures(graph, manifest, given, opset)
-    steps = _Steps(graph, graph.output[manifest.reading.outputs[0]].name, len(graph.node))
+    steps = _OperatorChain(graph, graph.output[manifest.reading.outputs[0]].name, len(graph.node))
     steps.add("Cast", to=onnx.TensorProto.FLOAT)
     if manifest.reading.is_binary:
         gain, offset = np.array(BINARY_TO_PAIR[manifest.reading.scores], np.float32)
@@ -195,7 +201,7 @@ def _take_pictures(graph: onnx.GraphProto, manifest: Manifest, given: TensorSpec
     assert manifest.pictures is not None
     own = graph.input[0]
     dtype = own.type.tensor_type.elem_type
-    steps = _Steps(graph, "drlctl.task.picture", 0)
+    steps = _OperatorChain(graph, "drlctl.task.picture", 0)
     picture = helper.make_tensor_value_info(steps.name, onnx.TensorProto.UINT8, [None, *given.shape[1:]])
     steps.add("Cast", to=onnx.TensorProto.FLOAT)
     if given != manifest.input:

@@ -7,6 +7,9 @@ Only examples on which the test can fail count.  These do not:
     for answers without classes, examples that have the same answer as one of the calibration
 
 Each class gets a bound of its own, because the requests may have other classes more often than the sample.
+
+A build calls `write_evidence` as its last step.  It chooses the examples that count, and answers each one exactly and with every
+lossy choice.  Then it writes an upper confidence bound of each choice's share of changed answers into the manifest.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ class _Example(NamedTuple):
     """An example's input and exact answer, in the form in which copies are found."""
 
     sketch: np.ndarray
+    """At most SKETCH_VALUES values of the input, or of a picture's thumbnail."""
     summary: np.ndarray
     """The summary of the exact answer."""
     classes: frozenset[int]
@@ -105,6 +109,7 @@ def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors],
         trials += map_in_threads(partial(_try_choices, engine, choices, examples), timed[start : start + NUM_WITHOUT_BOUND])
     evidence = {}
     for choice, results in zip(choices, zip(*trials, strict=True), strict=True):
+        # If no example was chosen, the only trial is that of example 0, which is no evidence.
         counted = [trial for trial in results if trial.classes and chosen]
         bound, worst_class = (1.0, "") if lack else _bound_worst_class(manifest, counted)
         techniques = find_techniques(manifest, choice)

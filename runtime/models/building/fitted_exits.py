@@ -2,6 +2,8 @@
 
 An exit is a logistic regression on the mean and the standard deviation of each channel at a cut.
 Source: Alain and Bengio, "Understanding intermediate layers using linear classifier probes", ICLR workshop 2017.
+
+builder.py uses an `ExitFitter` in this order: `fit`, then `keep_paying` unless the user asked for the exits, then `extend`.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
 
 MAX_FITTED = 1000
+"""Largest number of examples that fit or judge the exits."""
 LEAST_SAVING, EXIT_COST = 0.15, 0.05
 """Exits are kept if they save LEAST_SAVING of the operations.  A second exit must save EXIT_COST more."""
 DECAY, NUM_STEPS = 3e-3, 60
@@ -74,7 +77,7 @@ class ExitFitter:
         if len(np.unique(scores.argmax(axis=1))) < 2:
             raise InvalidModel("the network gives all examples the same class")
         logits = {cut: values @ head.weight + head.bias for (cut, head), values in zip(self._heads.items(), features, strict=True)}
-        gains = {}
+        gains = {}  # cuts with exits -> (saved share of the operations, share of the examples that leave early)
         for cuts in (*itertools.combinations(logits, 1), *itertools.combinations(logits, 2)):
             answers = np.stack([*(logits[cut] for cut in cuts), scores])
             entropies = compute_normalised_entropy(answers)
@@ -120,6 +123,7 @@ class ExitFitter:
         return [self._reading.to_logits(scores), *features]
 
     def _append_pooling(self, model: onnx.ModelProto, cut: int) -> str:
+        """Append nodes that reduce a cut's features to [N, F], and return the name of their output.  Flat features stay as they are."""
         tensor, shape = self._find_features(cut) or ("", ())
         axis = find_channel_axis(shape)
         if len(shape) == 2:
@@ -132,6 +136,7 @@ class ExitFitter:
         return _append(model, "Flatten", _append(model, "Concat", mean, _append(model, "Sqrt", variance), axis=1))
 
     def _append_head(self, model: onnx.ModelProto, cut: int) -> str:
+        # A binary classifier has a single logit, which is the difference of the logits of its two classes.
         weights = [np.diff(array) if self._reading.is_binary else array for array in self._heads[cut]]
         scores = _append(model, "Gemm", self._append_pooling(model, cut), *(array.astype(np.float32) for array in weights))
         if self._reading.scores == PROBABILITIES:
@@ -156,7 +161,7 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     targets = np.eye(len(seen), dtype=np.float32)[labels]
     mean = features.mean(axis=0)
     deviation = features.std(axis=0) + 1e-3 * features.std() + 1e-9
-    scaled = np.pad((features - mean) / deviation, [(0, 0), (0, 1)], constant_values=1)
+    scaled = np.pad((features - mean) / deviation, [(0, 0), (0, 1)], constant_values=1)  # the column of ones gives the bias
 
     def compute_loss(flat: np.ndarray) -> tuple[float, np.ndarray]:
         logs = log_softmax(scaled @ flat.astype(np.float32).reshape(-1, len(seen)), axis=1)
@@ -166,6 +171,7 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     start = np.zeros(scaled.shape[1] * len(seen))
     fitted = minimize(compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}).x.reshape(-1, len(seen))
     head = _Head(np.zeros((len(mean), scores.shape[1])), np.full(scores.shape[1], UNSEEN_LOGIT))
+    # The head gets raw features, so the standardisation is folded into its weights.
     head.weight[:, seen] = fitted[:-1] / deviation[:, None]
     head.bias[seen] = fitted[-1] - mean @ head.weight[:, seen]
     return head

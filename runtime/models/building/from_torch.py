@@ -61,6 +61,7 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
         untouched = pool_answers(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
         forms = {}
         if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
+            # Texts differ in length, so try an export for any length first.  If that fails, the export below fixes the length.
             try:
                 form = export_network(spec, networks[DENSE], inputs, is_varying=True)
                 check_lengths(form.model, untouched, inputs)

@@ -1,4 +1,12 @@
-"""The examples of a model: its whole data set, a sample of a user's pictures, sounds or arrays, or random inputs."""
+"""The examples of a model: its whole data set, a sample of a user's pictures, sounds or arrays, or random inputs.
+
+Builds call `examples_of`, which divides the examples into the parts "train", "validation" and "test".  The first case that applies counts:
+    no data set                                 the inputs in the user's example file, or else random ones
+    a training without preprocessing            the whole data set
+    a file of arrays                            a random sample of its rows
+    a built-in data set with its labels         the first examples of each part
+    a folder of pictures or sounds              a random sample of its files
+"""
 
 from __future__ import annotations
 
@@ -30,7 +38,7 @@ SIZES = {"train": 100, "validation": 200, "test": 300}
 SHARES = {"train": 7, "validation": 1, "test": 2}
 """Proportions in which the pictures for a training are divided, if their folder has no parts."""
 MAX_HELD = 2000
-"""Largest number of pictures for the validation or test of a trained network.  The standard error of an accuracy is then about 1 point."""
+"""Largest number of a folder's files for the validation, and for the test.  The standard error of an accuracy is then about 1 point."""
 MAX_STORED_BYTES = 100 << 20
 """Limit for the size of a part's files that are kept with the model.  At least MIN_STORED files are kept."""
 MIN_STORED = 20
@@ -73,6 +81,7 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
             files = find_all_pictures(Path(spec.dataset))
         classes = ()
         parts = {"test": [(file, NO_LABEL) for file in files]}
+    # For a training without `most`, the limits add up to more than all files, so they only set the proportions of the parts.
     total = sum(map(len, parts.values()))
     limits = most or {part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()}
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))

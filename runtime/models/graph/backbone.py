@@ -53,11 +53,13 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
     exits = find_exit_outputs(graph)
     nodes, born, branches, end = _lay_out(graph, dependent, exits)
     _check_depths([*(position for position, _ in branches), end], len(nodes))
+    # A tensor is needed until the end if it is an output, until a branch if an exit takes it, and else until its last reader.
     gone = dict.fromkeys(exits[-1], len(nodes) + 1)
     for position, taken in branches:
         gone |= {name: max(gone.get(name, 0), position + 1) for name in taken}
     masks = find_recomputed_masks(graph, nodes, {name for outputs in exits for name in outputs})
     for at, node in reversed(list(enumerate(nodes, start=1))):
+        # Later segments compute a mask again, so the inputs of its node are needed as long as the mask is.
         used = max([at, *(gone.get(name, 0) for name in node.output if name in masks)])
         gone |= {name: max(gone.get(name, 0), used) for name in list_reads(node) if name in born}
     return Backbone(

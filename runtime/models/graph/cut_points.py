@@ -4,6 +4,8 @@ Every position of the backbone is a possible cut.  Its tensors are those compute
 
     1. Drop a cut if another one has no more bytes and about the same FLOPs before it.
     2. Starting with the cuts at the exits, add a cut in the widest gap in FLOPs until there are enough stages.
+
+partition.py calls `find_cuts`, then `keep_finite_cuts` if it has examples, and then `choose_cuts`.  backbone.py explains positions.
 """
 
 from __future__ import annotations

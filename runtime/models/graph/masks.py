@@ -35,7 +35,7 @@ def find_recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto
     """
     masking = set(_find_masking_constants(graph))
     computed = {value.name for value in graph.input} | {name for node in nodes for name in node.output if name}
-    near_input = {value.name for value in graph.input}
+    near_input = {value.name for value in graph.input}  # the inputs, and what follows from them without a layer or random numbers
     masks = set[str]()
     for node in nodes:
         if node.op_type in _WEIGHTED | RANDOM:

@@ -8,6 +8,7 @@ is a cut at the end of the chain, it moves to the smallest tensor within.
     variant     input -- Cast -- Conv -- Relu -- Conv -|- Conv -- Conv -- ...
 
 Names of tensors differ between exports, so tensors are matched by the operators that compute them, and their connections are compared.
+In this module, `ours` are the nodes of the reference, and `theirs` those of the variant.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ class _SmallestTensors:
     def __init__(self, model: onnx.ModelProto, nodes: Nodes, matched: set[str]) -> None:
         typed = onnx.shape_inference.infer_shapes(model, strict_mode=True).graph
         self._sizes = {each.name: math.prod(extent.dim_value for extent in each.type.tensor_type.shape.dim) for each in typed.value_info}
-        self._inner = {name: node.input for node in nodes for name in node.output}
+        self._producer_inputs = {name: node.input for node in nodes for name in node.output}
         self._matched = matched
 
     def find_near(self, tensor: str) -> str:
         """The smallest tensor of the chain that ends at `tensor`; `tensor` itself if no chain ends there."""
         chain = [tensor]
-        while before := [name for name in self._inner[chain[-1]] if name in self._inner and name not in self._matched]:
+        while before := [name for name in self._producer_inputs[chain[-1]] if name in self._producer_inputs and name not in self._matched]:
             chain.append(before[0])
         return min(chain, key=lambda name: self._sizes.get(name, math.inf))
 
@@ -80,6 +81,7 @@ def _match_tensors(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int
             fed = next((name for name in chain[0].input if name in known), "")
             if not _is_chain(chain, fed, known):
                 return None
+            # Later nodes of the variant read the end of the chain, where those of the reference read the tensor that feeds it.
             names = {name: chain[-1].output[0] if other == fed else other for name, other in names.items()}
             known.update(name for link in chain for name in link.output)
         other = theirs[index if index < start else index + stop - start]

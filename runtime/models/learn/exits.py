@@ -129,5 +129,6 @@ def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
         later = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
         if live == {node} and done > 0 and later > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
             alone.append(ExitPlace(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
+    # Of the places with the same FLOPs before them, take the last one with feature maps, or else the last one.
     groups = groupby(alone, key=lambda place: place.compute_fraction)
     return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]

@@ -81,8 +81,9 @@ def export_graph(
 ) -> onnx.ModelProto:
     """Export a network with one example to a graph with inferred shapes.
 
-    The network is switched to evaluation mode.  `exit_outputs` says which outputs are exits; a dictionary, dataclass or nested list is one
-    answer, whose tensors keep their names unless `keeps_names` is false; a name such as `mean` can collide with an inner one.
+    The network is switched to evaluation mode.  A list of tensors may be the logits of several exits (`find_exit_outputs` in backbone.py).
+    A dictionary, dataclass or nested list is one answer, and the graph's outputs get the names of its tensors.
+    `keeps_names`: if false, these names get the prefix "answer.", because one such as `mean` can collide with an inner tensor's.
     `is_varying`: the first two axes of each input may have any length, unless the network's code fixes it.
     torch's exporter folds batch normalisation into the convolution before it.
     Raises InvalidModel if the network fails on the example, returns something else, or cannot be exported.

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Progress) -> dict[str, nn.Module]:
     """Make and train the networks of all variants of a model that is trained here, beginning with the original one.
 
-    `weights_path`: file of the trained weights; see `trained_network`.  `progress`: called with the completed share of the whole training.
+    `weights_path`: file of the trained weights; see `load_or_train_network`.
+    `progress`: called with the name of a phase, and the completed share of the whole training.
     Raises InvalidModel if the network does not fit the data, and InvalidConfig for a variant that the network cannot have; see also
     `check_forms`.
     """

@@ -1,4 +1,10 @@
-"""Build the network of a model specification, and train it or load the weights of an earlier training."""
+"""Build the network of a model specification, and train it or load the weights of an earlier training.
+
+make_own_network         the factory's network with the specification's weights
+make_trainable_network   that network prepared for the training loop: scaled pixels, added exits, and a list of logits as output
+load_or_train_network    the trainable network after its training
+make_untrained_network   the network for an export without a training; it may have the weights of a user
+"""
 
 from __future__ import annotations
 
@@ -46,7 +52,7 @@ class ListedLogits(nn.Module):
 
 
 def make_untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:
-    """The untrained network.  `num_classes`: 0 without a data set, or if it is unknown.  Errors as for `make_trainable_network`."""
+    """The network before any training here.  `num_classes`: 0 if it is unknown.  Errors as for `make_trainable_network`."""
     tensors = [torch.tensor(each) for each in inputs]
     example = tensors if len(tensors) > 1 else tensors[0]
     if spec.has_labels and not spec.is_untouched and num_classes and isinstance(example, torch.Tensor):
@@ -108,6 +114,7 @@ def make_trainable_network(spec: ModelSpec, num_classes: int, example: torch.Ten
     else:
         arguments = spec.arguments | {"width": width * spec.arguments.get("width", 1.0)}
     network = call_factory(spec.factory, arguments)
+    # The weights of the specification fit only the full width.
     if width == 1.0:
         network = _load_weights(spec, network)
     if spec.new_head:
@@ -144,6 +151,7 @@ def _load_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
 
 
 def _attach_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
+    """Wrap the network in the scaling of pixels, and add early exits, as far as the specification asks for them."""
     if spec.scale_pixels:
         network = PixelInput(network if spec.pictures is None else Normalised(network, spec.pictures))
     if not spec.num_exits:

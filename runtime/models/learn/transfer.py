@@ -92,7 +92,7 @@ def _count_outputs(layer: nn.Module) -> int:
 
 def freeze_start(network: nn.Module, image: torch.Tensor, share: float) -> None:
     """Freeze the layers that do the first `share` of the FLOPs, 0..1."""
-    done: dict[nn.Module, int] = {}
+    done: dict[nn.Module, int] = {}  # layer -> the FLOPs of the network up to its end
     layers = [layer for layer in network.modules() if any(True for _ in layer.parameters(recurse=False))]
     with torch.no_grad(), make_flop_counter() as counter:
         hooks = [layer.register_forward_hook(lambda layer, *_: done.update({layer: counter.get_total_flops()})) for layer in layers]
@@ -120,22 +120,22 @@ class FrozenLayers:
 
 
 def split_frozen(network: nn.Module, image: torch.Tensor) -> tuple[Callable[[torch.Tensor], tuple[torch.Tensor, ...]], nn.Module]:
-    """Split a network into its frozen layers and its trainable ones, so that trained(images, *frozen(images)) equals network(images).
+    """Split a network into (frozen, trainable) layers, so that trainable(images, *frozen(images)) equals network(images).
 
     Both take only images of this size.  Without frozen layers, or if torch.fx cannot trace the network, the second is `network` itself.
     """
-    nothing = (lambda images: ()), network
+    unsplit = (lambda images: ()), network
     if all(parameter.requires_grad for parameter in network.parameters()):
-        return nothing
+        return unsplit
     try:
         traced = trace(network.eval())
     except Untraceable:
-        return nothing
+        return unsplit
     ShapeProp(traced).propagate(image)
     frozen = _find_frozen_nodes(traced)
     if not frozen:
-        return nothing
-    parts = split_module(traced, network, lambda node: int(node not in frozen))
+        return unsplit
+    parts = split_module(traced, network, lambda node: int(node not in frozen))  # submod_0 gets the frozen nodes
     (call,) = parts.graph.find_nodes(op="call_module", target="submod_0")
     constants = [parts.get_buffer(str(node.target)) for node in call.all_input_nodes if node.op == "get_attr"]
     layers = FrozenLayers(parts.get_submodule("submod_0"), image, constants)

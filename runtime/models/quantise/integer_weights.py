@@ -25,11 +25,13 @@ def compute_weight_scales(weight: np.ndarray, bias: np.ndarray, input_scale: flo
 
 
 def _find_finest_scales(weight: np.ndarray, groups: int) -> np.ndarray:
+    """A scale for each output channel, with which the weights keep to WEIGHT_LIMIT, also in pairs where kernels add pairs."""
     single = np.abs(weight).reshape(len(weight), -1).max(axis=1)
     if weight.shape[1] == 1 and groups > 1:
         return single / WEIGHT_LIMIT  # kernels for depthwise convolutions add in 32 bits
     if groups > 1 or weight.shape[1] % 2:
-        return 2 * single / WEIGHT_LIMIT
+        return 2 * single / WEIGHT_LIMIT  # safe for any pairing of the channels
     pairs = weight.reshape(len(weight), -1, 2, *weight.shape[2:])
+    # Activations are not negative, so the worst case of a pair is the sum of its positive weights, or of its negative ones.
     sums = [np.maximum(sign * pairs, 0).sum(axis=2).reshape(len(weight), -1).max(axis=1) for sign in (1, -1)]
     return np.maximum(*sums) / WEIGHT_LIMIT

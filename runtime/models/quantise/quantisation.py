@@ -1,6 +1,10 @@
 """Static quantisation of a graph: uint8 activations, int8 weights, and biases corrected for the rounding of weights.
 
-Convolutions are quantised here, matrix products in `products`.
+The int8 variant (graph_variants.py) calls `quantise`.  The steps are:
+    1. Store the tables of embeddings as int8.
+    2. Quantise the matrix products (products.py).
+    3. Choose the convolutions that gain time and lose little precision (layer_choice.py), and give them to ONNX Runtime's quantiser.
+    4. Replace that quantiser's weights by finer ones, and correct the biases.
 """
 
 from __future__ import annotations
@@ -81,18 +85,21 @@ def _quantise_tables(graph: onnx.GraphProto) -> int:
     return len(found)
 
 
-def _quantise_convolutions(corrected: onnx.ModelProto, model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
-    """Quantise the convolutions of a graph, and operators after them.  `model`: the original graph."""
+def _quantise_convolutions(partly_quantised: onnx.ModelProto, model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelProto:
+    """Quantise the convolutions of a graph, and operators after them.
+
+    `partly_quantised`: the graph whose tables and products are quantised.  `model`: the float graph, which gives the activations.
+    """
     kinds = ("Conv", *FOLLOWING)
-    activations = _measure(model, [node for node in corrected.graph.node if node.op_type in kinds], examples)
-    nodes = choose_layers(corrected.graph, activations)
+    activations = _measure(model, [node for node in partly_quantised.graph.node if node.op_type in kinds], examples)
+    nodes = choose_layers(partly_quantised.graph, activations)
     if not nodes:
-        return corrected
-    _add_biases(corrected.graph, [node for node in nodes if node.op_type == "Conv"])
-    add_pre_process_metadata(corrected)  # marks the model as pre-processed: shapes are inferred, and normalisation is folded
+        return partly_quantised
+    _add_biases(partly_quantised.graph, [node for node in nodes if node.op_type == "Conv"])
+    add_pre_process_metadata(partly_quantised)  # marks the model as pre-processed: shapes are inferred, and normalisation is folded
     ranges = {name: TensorData(lowest=np.float32(each.lowest), highest=np.float32(each.highest)) for name, each in activations.items()}
     quantiser = QDQQuantizer(
-        corrected,
+        partly_quantised,
         per_channel=True,
         reduce_range=True,
         weight_qType=QuantType.QInt8,
@@ -111,7 +118,7 @@ def _quantise_convolutions(corrected: onnx.ModelProto, model: onnx.ModelProto, e
     quantiser.model.topological_sort()
     quantised: onnx.ModelProto = quantiser.model.model
     _keep_exact(quantised.graph, nodes)
-    _refine_weights(quantised.graph, corrected.graph, activations)
+    _refine_weights(quantised.graph, partly_quantised.graph, activations)
     return quantised
 
 
@@ -190,6 +197,7 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
         parts = [sources.get(name) for name in node.input]
         if node.op_type != "Conv" or len(parts) != 3 or None in parts:
             continue
+        # These three are DequantizeLinear nodes.  The input 0 of each has the integers, and the input 1 their scale.
         image, weight, bias = (part for part in parts if part is not None)
         if uses[node.input[1]] > 1 or uses[weight.input[0]] > 1:
             continue  # convolutions with common weights need common scales

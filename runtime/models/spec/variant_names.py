@@ -23,7 +23,7 @@ DENSE = FORM_NAMES[0]
 GRAPH_NAMES = (
     "fp32",  # the graph as it was exported
     "fp16",  # weights and activations in float16
-    "int8",  # quantised convolutions
+    "int8",  # quantised convolutions, matrix products and embeddings
 )
 """Forms of the exported graph.  The first is left out of a variant's name, unless the name would be empty."""
 SHARED_FORMS = ("pruned", "slim")

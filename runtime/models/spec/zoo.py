@@ -1,4 +1,7 @@
-"""Specifications of the models in the zoo.  To add a model, add a `ModelSpec` to `ZOO`.
+"""`ModelSpec`, the recipe from which a model is built, and the zoo: the specifications of the models that come with drlctl.
+
+runtime/models/build.py builds a model's folder from a specification.  runtime/models/added/ makes those of a user's networks.
+To add a model to the zoo, add a `ModelSpec` to `ZOO`.
 
 This module does not import torch, because nodes read specifications.
 """
@@ -94,7 +97,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     origins: dict[str, str] = {}
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    """Signs that the model's settings are wrong.  This field and the four before it have the same meaning as in the manifest."""
+    """Signs that the model's settings are wrong.
+    `Manifest` (runtime/artifacts/manifest.py) explains `standardises_sounds`, `metadata`, `origins` and `notes`."""
     fit: FitSpec = FitSpec(epochs=0)
     """Settings of the training.  If the model has no data set, they are the defaults for training it on a user's data."""
     exit_weights: tuple[float, ...] = ()

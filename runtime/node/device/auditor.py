@@ -1,8 +1,15 @@
 """The auditor of a device: it computes a random sample of the requests a second time, to see which answers lossy choices change.
 
-A lossy answer is computed again exactly.  An exact answer is computed again with a choice that lacks evidence.
-An audit is a request of the device itself, with the privacy limit of the original.  It waits until the machines are idle, and gives way
-to the next request.  It is urgent after a changed answer, or after many unchecked ones, and then queues like any other.
+A lossy answer is computed again without loss.  An exact answer is computed again with a lossy choice that is not allowed yet, to collect
+evidence for that choice.  The device's state machine (machine.py) calls these steps:
+
+    sample            keeps some answered requests
+    take_next         makes one of them an audit: a request of the device itself, with the privacy limit of the original
+    compare           counts in the choice's Tally whether the two answers differ (runtime/inference/tally.py)
+    find_allowance    tells which choices the tallies have proven, and which they have withdrawn
+
+An audit waits until the machines are idle, and gives way to the next request.  After changed answers, or after many unchecked ones,
+the audit of a lossy answer is urgent, and queues like any request.
 
 Source: Dai et al., "Apparate", SOSP 2024, which watches early exits in this way.
 """
@@ -48,6 +55,7 @@ MAX_VERSIONS = 32
 """Number of model versions whose audit results the ledger keeps.  The least recently used one is dropped."""
 DEADLINE_S = 30.0
 EXACT = ""
+"""The name of the choice that uses no lossy technique."""
 
 
 class _Sample(NamedTuple):
@@ -71,6 +79,7 @@ class Auditor:
         self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
         self._seen_classes = defaultdict[str, set[int]](set)
         self._paused_until = Counter[tuple[str, str]]()
+        """(Model version, failed choice) -> the value of `_num_answers` from which the choice may be tried again."""
         self._num_answers = self._num_unchecked = self._alarmed_until = 0
         self._is_suspicious = False
         self._running_id = -1
@@ -79,6 +88,7 @@ class Auditor:
 
     @property
     def _limit(self) -> float:
+        """The limit on the share of changed answers; 0 if there is none to watch."""
         return self._node.limits.allowance.watched_share
 
     @property
@@ -87,12 +97,13 @@ class Auditor:
         return self._requests.get(self._running_id)
 
     @property
-    def _is_behind(self) -> bool:
+    def _needs_urgent_audit(self) -> bool:
         return self._is_suspicious or self._num_unchecked >= URGENT_AFTER
 
     def _find_tally(self, hosted: HostedModel, choice: str) -> Tally:
+        """The tally of a choice, which is added if it is new."""
         tallies = self._ledger.tallies
-        tallies[hosted.version] = tallies.pop(hosted.version, {})
+        tallies[hosted.version] = tallies.pop(hosted.version, {})  # the most recently used version comes last
         if len(tallies) > MAX_VERSIONS:
             del tallies[next(iter(tallies))]
         return tallies[hosted.version].setdefault(choice, Tally())
@@ -121,7 +132,7 @@ class Auditor:
                 return  # the owner accepts whatever it changes
             self._num_unchecked += 1
             self._find_tally(task.hosted, served).was_served = True
-        is_chosen = (served != EXACT and self._is_behind) or self._random.random() < SAMPLED_SHARE
+        is_chosen = (served != EXACT and self._needs_urgent_audit) or self._random.random() < SAMPLED_SHARE
         if not is_chosen or (summary := _summarise(request, outputs)) is None:
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
@@ -149,7 +160,7 @@ class Auditor:
         if not self._waiting or self.running is not None or self._node.is_stopping:
             return None
         energy = self._ledger.balance.energy
-        self.is_urgent = self._is_behind and self._waiting[-1].wanted == EXACT
+        self.is_urgent = self._needs_urgent_audit and self._waiting[-1].wanted == EXACT
         if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
             return None
         self._sample = self._waiting.pop()

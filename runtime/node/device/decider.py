@@ -1,10 +1,12 @@
 """The decider of a device: it gets each request a decision, and reports the ended requests.
 
     the client's episode says that the client decides    the device asks it, and waits for the answer within a budget
-    else, the request's release has a policy             that policy decides at once (policies.py)
+    else, the request's release has a policy             that policy decides at once (policies.py finds it)
     else, or if neither gives a valid decision           the fallback decides
 
-The requests of episodes are not reported (runtime/protocol/reports/feedback.py).
+The device's state machine (machine.py) calls `decide`, and carries out the resulting Chosen. When a request ends, it calls
+`record_outcome`. `tick` then collects the ended requests into a DeviceReport (runtime/protocol/reports/feedback.py), for the policies
+and the controller. The requests of episodes are not reported.
 """
 
 from __future__ import annotations
@@ -100,6 +102,7 @@ class Decider:
         self._ledger = ledger
         self._auditor = auditor
         self._num_omitted = 0
+        """Ended requests that were left out to save traffic. The next report with requests tells their number."""
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
         """When the budget next allows a report with requests, and one without; and when requests were last left out."""
         self._edges = edges
@@ -110,7 +113,9 @@ class Decider:
         self._controller = controller.encode()
         self._budget_s = budget_s
         self._max_retries = self._retries = float(max_retries)
+        """`_retries` is a token bucket: each accepted request adds RETRIES_PER_REQUEST, and each retry takes 1."""
         self._timeouts: list[tuple[float, int]] = []
+        """A heap of (time at which a client's decision is overdue, local id of the request)."""
         self._feedback = Feedback() if controller or self.policies.present else None
         self.outbox = Outbox()
         self._reported_at_s = 0.0
@@ -294,7 +299,10 @@ class Decider:
         )
 
     def tick(self, at_s: float, rest_s: float) -> list[Send | Chosen]:
-        """Let the fallback decide the requests whose decisions are overdue, and send the reports that are due."""
+        """Let the fallback decide the requests whose decisions are overdue, and send the reports that are due.
+
+        `rest_s`: the time between two heartbeats while the device rests, else 0 (runtime/protocol/peers/heartbeat.py).
+        """
         out: list[Send | Chosen] = []
         while self._timeouts and self._timeouts[0][0] <= at_s:
             _, request_id = heapq.heappop(self._timeouts)
@@ -317,6 +325,7 @@ class Decider:
         return ()
 
     def _summarise_state(self, at_s: float) -> object:
+        """A value that differs whenever the state has changed in a way that the controller should hear of at once."""
         node = self._node
         routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
         return (
@@ -355,7 +364,10 @@ class Decider:
         return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
 
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
-        """Trim a report to the traffic budget; None if it must wait.  A rollout needs all reports, so it may spend more."""
+        """Trim a report to the traffic budget. The result is the whole report, or only the device's state, or None if both must wait.
+
+        While the budget has room, every report is whole. The trial of a candidate needs all reports, so it may run into more debt.
+        """
         balance = self._ledger.balance
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._node.releases.rollout.candidate else FREE_DEBT)
         if has_room and not (report.ended and self._num_omitted):

@@ -3,11 +3,13 @@
     sent ............ answer expected ............ the device begins ............ last moment to begin ... deadline
                                        <- half ->                     <- half ->
 
+The device's own computation is called the backup. It may use a faster variant or exit, if the owner allows that loss.
 So a request is answered in time although an outage begins while it is on the link.
 Source: Dean and Barroso, The tail at scale, Communications of the ACM 56(2), 2013.
 
 A cascade has its backup already: the unsure answer of its first model. It waits for the next model until just before the deadline.
 
+The device's state machine calls `watch_sent` when it sends a request up, and `take_overdue` after each event.
 The compiled simulator compiles the functions that take only numbers.
 """
 
@@ -167,6 +169,7 @@ class Hedging:
         return None
 
     def _keep_waiting(self, request: DeviceRequest) -> None:
+        """Split a request in two: the original computes the backup, and a copy takes its place at the peer."""
         request.overdue = waiting = copy.copy(request)
         waiting.task = copy.copy(request.task)
         waiting.task.state = "overdue"

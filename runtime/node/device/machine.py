@@ -1,4 +1,4 @@
-"""The state machine of a device. It has a node, and six parts for its clients' requests:
+"""The state machine of a device. It has a NodeMachine, and passes each request of its clients through these parts:
 
     Submit --> Intake --> Observer --> Decider --> the node's pipeline --> Outcomes --> Outcome
                              ^------------ Lost ------------+
@@ -7,13 +7,16 @@
 During an outage, a request may first stay in the WaitingRoom. A refused one may stay on Standby, and be decided again.
 
 With a filter or a cache, the input is inspected first. If the frame filter skips a frame, the device answers
-at once. It looks in the result cache after the decision, because the decision is part of the key.
+at once. The device looks in the result cache after the decision, because the decision is part of the key.
 
 The device enforces the deadline: clients get an answer by then, whatever the nodes above do. When a client starts an episode, its
 unfinished requests fail at once (`peer_lost`), and the nodes above drop them without an answer.
 
 The Ledger has the accounts of the owner's goals, and the Auditor computes some requests again. With few requests or a small budget,
-the device sends few heartbeats and reports. Without clients it becomes idle, until the next message of one.
+the device sends few heartbeats and reports. This is called resting. Without clients the device becomes idle, until a client
+sends a message.
+
+In `handle`, `_on_event` turns an event into effects. `_act` follows each effect, such as Chosen or Lost, until only instructions are left.
 """
 
 from __future__ import annotations
@@ -101,7 +104,9 @@ class DeviceMachine:
         """When a client last sent a message, or the device last had work."""
         self._period_s = topology.telemetry_period_s
         self._busy_until_s = math.inf
+        """Until when the recent requests keep the device from resting; infinite before the first request."""
         self._rest_s = 0.0
+        """The time between two heartbeats while the device rests; 0 without a rest, and infinite while it is idle."""
         self.ledger = ledger or Ledger()
         self._auditor = Auditor(node, self.requests, self.ledger)
         self.intake = Intake(node, topology.max_in_flight, streams, self.ledger)
@@ -182,6 +187,7 @@ class DeviceMachine:
         match event.source, event.message:
             case "up", messages.Offer():
                 return self._choose_edge(event)
+            # an edge will stop, or a former edge is still active and may have answered its last request
             case "up", message if isinstance(message, messages.Leaving) or len(self.node.peers.active) > 1 + len(self.node.peers.further):
                 return [*self.node.handle(event), *self._choose_edge(event)]
             case "down", Submit() as submit:
@@ -210,7 +216,7 @@ class DeviceMachine:
         for effect in effects:
             match effect:
                 case Send():
-                    self._note(effect, at_s)
+                    self._note_send(effect, at_s)
                     out.append(effect)
                 case Chosen():
                     out += self._act(self._carry_out(effect, at_s), at_s)
@@ -229,7 +235,8 @@ class DeviceMachine:
                     out.append(effect)
         return out
 
-    def _note(self, send: Send, at_s: float) -> None:
+    def _note_send(self, send: Send, at_s: float) -> None:
+        """Charge the traffic and the radio energy of a message, and let hedging watch a request that goes up."""
         if send.target == "up" and send.num_bytes:
             self.ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes))
         elif isinstance(send.message, messages.Ping):
@@ -271,6 +278,7 @@ class DeviceMachine:
         return self._decide(request, event.at_s)
 
     def _find_next_version(self, submit: Submit) -> str:
+        """The version of the model to which the client should change; empty if it need not change."""
         hosted = self.decider.policies.find_next_model(submit.model)
         if hosted is not None and submit.version not in ("", hosted.version):
             return hosted.version
@@ -301,6 +309,7 @@ class DeviceMachine:
         return self.decider.decide(request, observation, at_s)
 
     def _carry_out(self, chosen: Chosen, at_s: float) -> Effects:
+        """Act on a decision: take its route, then answer from the cache, or start the request, or hold it back if it would be late."""
         pipeline = self.node.pipeline
         request = chosen.request
         task = request.task
@@ -315,7 +324,7 @@ class DeviceMachine:
         task.decision = decision = self.observer.routes.adapt_decision(task, decision)
         self.observer.note_load(request, decision, at_s)
         tau = self.job.set_tau(decision.tau, at_s) if decision.tau is not None else []
-        if task.unsure is not None:
+        if task.unsure is not None:  # a cascade has stopped waiting for its next model, so the unsure answer counts
             pipeline.remove(task)
             task.question = None  # the cache must not repeat it
             return [Finished(task, task.unsure, 0)]
@@ -359,9 +368,9 @@ class DeviceMachine:
         request = self.requests[lost.task.request_id]
         if lost.task.unsure is not None:
             return [self._hedge(request, at_s)]
-        if lost.task.state == "overdue":  # the device computes it already
+        if lost.task.state == "overdue":  # the server gives no answer, but the device computes its backup already
             return []
-        if request.overdue is not None:  # but that has failed
+        if request.overdue is not None:  # the device's backup has failed, so the request waits for the server again
             self.outcomes.charge_backup(request, request.overdue, at_s)
             self.requests[lost.task.request_id] = request.overdue
             self.node.pipeline.hold(request.overdue.task)
@@ -413,13 +422,14 @@ class DeviceMachine:
         return read(task.hosted.manifest, task.decision.variant, finished.exit, finished.logits)
 
     def _on_finished(self, finished: Finished, at_s: float) -> list[Instruction]:
+        """Answer the client. After an invalid output, the request first tries its backup, its unsure answer or another node."""
         task = finished.task
         request = self.requests[task.request_id]
         assert task.decision is not None, "a task finishes after its decision"
         answer = self._read_answer(finished)
         self.observer.routes.judge(request, task, at_s, is_valid=answer is not None)
         cancelled = []
-        if request.overdue is not None and task is request.overdue.task:
+        if request.overdue is not None and task is request.overdue.task:  # the server has answered before the device's backup
             if answer is None:  # the device goes on computing
                 self.node.pipeline.hold(request.task)
                 return []

@@ -47,7 +47,7 @@ class DeviceRequest:
     """Set if the input is a frame of a stream."""
     filter_result: FilterResult | None = None
     is_of_application: bool = False
-    """Whether an application sent the request. False for the requests of episodes."""
+    """Whether an application sent the request. False for the requests of episodes, and for audits."""
 
     origin: DecisionOrigin | None = None
     """The observation and the reason behind the decision; None if the request came with its client's decision."""
@@ -100,7 +100,7 @@ def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable
         if other is not request and other.task.route in (None, up.name):
             arrived_at_s = up.acknowledged_at_s.get(other.task.request_id, math.inf)
             for index, work_s in enumerate(other.above_s):
-                backlogs_s[index] += work_s * (arrived_at_s > reports[index][1])
+                backlogs_s[index] += work_s * (arrived_at_s > reports[index][1])  # only if it arrives after the tier's report
     return backlogs_s
 
 

@@ -1,4 +1,11 @@
-"""A device's views of its routes, and its choice of a route for each request. The rules are in runtime/routes.py."""
+"""A device's views of its routes, and its choice of a route for each request. The rules are in runtime/routes.py.
+
+Before a decision, the Observer calls `choose`. It builds a RouteView for each route: the edge, the cloud behind it, and their two links.
+It leaves out the routes that fail, if others remain, and takes the one with the lowest score.
+To keep a policy away from a tier, a view shows the tier as unreachable (UNKNOWN_NODE).
+
+After the decision, `take` and `adapt_decision` fit route and decision to each other. `exclude` and `judge` record failures and answers.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +49,7 @@ class Routes:
         """Forget earlier requests."""
         self._router: routes.Router | None = None
         self._last_turns: dict[bytes, int] = {}
+        """Address of a route -> the router's turn in which the route was last chosen."""
 
     def choose(self, request: DeviceRequest, at_s: float) -> tuple[RouteView, tuple[RouteView, ...]]:
         """Give a request its route. Returns the view of it, and those of all routes if there are several."""
@@ -56,7 +64,7 @@ class Routes:
         reachable = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
         working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
         router = self._get_router(request)
-        known = {index: self._route(peers[index], views[index]) for index in working}
+        known = {index: self._make_route(peers[index], views[index]) for index in working}
         best = working[min(range(len(working)), key=lambda place: routes.score(router, known[working[place]], place, len(working)))]
         routes.note_choice(router, known[best])
         task.route = peers[best].name
@@ -89,7 +97,10 @@ class Routes:
         return peer is not None and decision.cuts[0] < decision.cuts[1] and (peer.name, "edge") in request.failed_on
 
     def judge(self, request: DeviceRequest, task: Task, at_s: float, *, is_valid: bool) -> None:
-        """Tell the breakers of a request's answer. If the device's own is invalid too, the input was to blame and not the server."""
+        """Tell the circuit breakers whether a server's answer was valid.
+
+        If the device's own answer is invalid too, the input was to blame, so the breakers of the failed servers close again.
+        """
         peers = self._node.peers
         if task.answered_at_s and (peer := peers.find_peer(task)) is not None:
             if is_valid:
@@ -136,7 +147,8 @@ class Routes:
             self._router = routes.make_router(topology.routing, name, topology.num_devices, request.submit.deadline_s)
         return self._router
 
-    def _route(self, peer: Peer, view: RouteView) -> routes.Route:
+    def _make_route(self, peer: Peer, view: RouteView) -> routes.Route:
+        """A route in the form that `routes.score` takes."""
         return routes.Route(
             edge=routes.make_leg(view.uplink, view.edge.backlog_s, view.edge.time_factor),
             cloud=routes.make_leg(view.wan, 0.0, 1.0),
@@ -151,6 +163,7 @@ class Routes:
     # ------------------------------------------------------------ views
 
     def _view(self, peer: Peer, request: DeviceRequest, failing: list[Tier], at_s: float) -> RouteView:
+        """A route as the policy sees it for this request. `failing`: the tiers that the route's circuit breakers avoid."""
         task = request.task
         up = peer.connection
         unsent_bytes = wan_bytes = on_edge = in_cloud = 0
@@ -175,7 +188,7 @@ class Routes:
             for node in up.get_telemetry(at_s)
             if node.tier not in avoided
         }
-        if up.leads_to_cloud:
+        if up.leads_to_cloud:  # on the direct route, policies see the cloud in the place of the edge
             known = {"edge": known["cloud"]} if "cloud" in known else {}
             on_edge = in_cloud
         edge = self._view_edge(known["edge"], on_edge, task) if "edge" in known else UNKNOWN_NODE
@@ -197,7 +210,7 @@ class Routes:
         return make_node_view(edge, num_own)
 
     def _compute_time_factor(self, server: NodeTelemetry, task: Task) -> float:
-        """A server's time factor relative to the home edge, because a cost model that follows reported speeds has those of that edge."""
+        """A server's computing time relative to that of the home edge. Cost models follow the speeds that the home edge reports."""
         home = (*self._node.speeds, server)[1]
         factor = server.compute_time_factor(home, task.hosted.version)
         if server.tier == "cloud":
@@ -207,8 +220,8 @@ class Routes:
     def _list_avoided(self, up: Connection, request: DeviceRequest, avoided: list[Tier], at_s: float) -> list[Tier]:
         """The tiers to avoid: those with another version of the model, and doubtful ones if the device itself could answer in time.
 
-        A tier is doubtful if it has failed lately, like those in `avoided`. After a pause all tiers are doubtful, unless there is time to
-        notice their loss and then compute, or the device would hedge.
+        A tier is doubtful if it has failed lately; `avoided` lists those tiers. After an idle time all tiers are doubtful, unless there
+        is time to notice their loss and then compute, or the device would hedge.
         """
         task = request.task
         if avoided or up.heartbeat.is_unconfirmed:

@@ -2,6 +2,9 @@
 
 They put their results into a deque and wake the poll loop. None uses a socket. The poll loop itself computes jobs that take less
 time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
+
+A job has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
+Reference seconds are the durations in the model's manifest. An emulated tier takes `slowdown` times as long, so its thread waits.
 """
 
 from __future__ import annotations
@@ -85,6 +88,7 @@ class ComputeWorker:
         """Worker -> the cancellation of its latest job."""
         self._stopping = threading.Event()
         self._runs = SmoothedDurations()
+        """The durations of whole jobs, by which `is_quick` decides."""
         self._codecs = ShortestDurations()
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
         self._busy = BusyTime()
@@ -185,6 +189,7 @@ class ComputeWorker:
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
         self._runs.add(_make_segment_key(first, len(rows)), time.perf_counter() - started_at_s)
         overran = False
+        # an emulated tier multiplies reference times and shortest codec times, so that it does not multiply the noise of the host
         if first.slowdown > 1:
             least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
             codec_s = max(codec_s, first.slowdown * least_s)
@@ -232,6 +237,7 @@ class ComputeWorker:
         return pack(tensors, job.codec)
 
     def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
+        """Run the stages. A job that is alone on the node uses one thread or several, as its ThreadChoice says."""
         engine = self._engines[job.model]
         threaded = engine.get_threaded(job.variant) if job.is_alone else None
         if threaded is None:
@@ -256,6 +262,7 @@ class ComputeWorker:
         return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.estimate_reference_s(file.size))
 
     def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
+        """The shortest time that this host has needed for the codecs of such a job. `took_s`: the time of this job."""
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
         if not took_s:
             return self._codecs.add(key, took_s, None)

@@ -1,6 +1,12 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
-A node with keys takes only a release that it has signed itself, or its controller.
+The process calls `first` before it serves. Later, the state machine (runtime/node/releases.py) asks for LoadRelease and KeepRelease.
+Loading has these steps, and ends with a ReleaseLoaded:
+
+    1. Fetch the release. A node with keys takes it only with its own signature or that of its controller.
+    2. Fetch the manifests, and the files that this tier needs.
+    3. If the release brings a new model or code, begin its probation (runtime/node/release_record.py).
+    4. Load the models, and on a device the policies.
 """
 
 from __future__ import annotations
@@ -113,7 +119,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self.has_resumed = False
         """Whether the node has started with the release that it used last."""
         self._risky: set[ReleaseRef] = set()
-        """The releases that have brought a model or code."""
+        """The releases that have brought a new model or code, and so could crash the node."""
         self._unkept: ReleaseRef | None = None
         """The release in use, while some of its files wait for room on the disk; else None."""
         self._cancelled = threading.Event()
@@ -263,7 +269,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
-        if self._config.measures_power and not self._hashes:
+        if self._config.measures_power and not self._hashes:  # only with the first release
             self._measure_power(prepared[0][1])
         if self._configurator is None:
             limits = DEFAULT_LIMITS
@@ -314,6 +320,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     # ------------------------------------------------------------ the next start
 
     def _keep(self, ref: ReleaseRef) -> None:
+        """Make this the release of the next start. If some of its files do not fit on the disk, a later Tick tries again."""
         self._store.keep_unsaved()
         self._unkept = ref if self._store.unsaved else None
         if self._unkept is None:

@@ -1,8 +1,11 @@
 """The part of a node that knows its speed for each version of a model (runtime/inference/speed.py).
 
 A version is measured when it appears, and when a backend or accelerator fails or returns.
-From then on, requests tell the speed.  A node that has computed nothing for a while measures
+From then on, the durations of requests update the speed (`add`).  A node that has computed nothing for a while measures
 again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
+
+The node's poll loop calls `report_speeds`, which also starts the due measurements in a thread.  A full measurement runs all variants and
+stages.  A check is a single run.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class _Version:
     is_check: bool = False
     """Whether its next measurement is only one run."""
     has_fallback: bool = False
+    """Whether its engine has fallen back from a backend or an accelerator. A change starts the measurements anew."""
 
 
 class _Measurement(NamedTuple):
@@ -115,7 +119,7 @@ class SpeedMeter:
     def report_speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
         """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
 
-        `is_needed`: whether it has clients, or nodes below are in use.
+        `is_needed`: whether the node is in use: a node below has pinged lately, or this device has had a request.
         """
         self._find_versions()
         while self._thread.done:

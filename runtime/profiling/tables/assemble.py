@@ -1,4 +1,8 @@
-"""The profile of a model that is only a table."""
+"""Assemble a profile from tables of measurements, for a model whose network is not available.
+
+A block is the smallest part of the network that a table names. Blocks count from 1, and cut k lies after block k.
+Each block becomes a stage, unless `TableConfig.cuts` merges several. Repeated measurements of a time or an energy are averaged.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
         raise InvalidTable(f"{config.file} has no times of blocks" + (f" on the machines {config.tiers}" if config.tiers else ""))
     exit_ends = _find_exit_ends(measured, num_blocks, config)
     by_variant: dict[str, list[BlockMeasurement]] = {each.variant: [] for each in measured if each.seconds is not None}
+    # A row whose variant has no times, such as the size of the input, counts for all variants.
     for each in measured:
         for name in [each.variant] if each.variant in by_variant else by_variant:
             by_variant[name].append(each)

@@ -25,8 +25,6 @@ class ExitShares(msgspec.Struct, frozen=True):
 class BlockMeasurement(msgspec.Struct, frozen=True, kw_only=True):
     """A measurement of the blocks after cut `start` up to cut `stop`.  None: the row does not have it."""
 
-    place: str
-    """File and line."""
     tier: Tier | None
     """None if it belongs to no tier, like the size of the input."""
     start: int

@@ -41,12 +41,12 @@ def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     used = [(row, found) for row in chosen if (found := _read_measurement(row, texts, config)) is not None]
     _check_machines(used)
     measured = [found for _, found in used]
-    return [*measured, *([make_input_row(rows[0], config.input_bytes)] if config.input_bytes else [])]
+    return [*measured, *([make_input_row(config.input_bytes)] if config.input_bytes else [])]
 
 
-def make_input_row(row: CsvRow, num_bytes: float) -> BlockMeasurement:
+def make_input_row(num_bytes: float) -> BlockMeasurement:
     """The size of the model's input."""
-    return BlockMeasurement(place=row.place, tier=None, start=0, stop=0, num_bytes=num_bytes)
+    return BlockMeasurement(tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
 def select_model_rows(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
@@ -119,7 +119,6 @@ def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -
     if "seconds" not in numbers and not is_input:
         raise InvalidTable(f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time")
     return BlockMeasurement(
-        place=row.place,
         tier=tier,
         start=start,
         stop=stop,

@@ -66,7 +66,7 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
             board = (0.0, 0.0)
         answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
-        kind = BlockMeasurement(place=row.place, tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
+        kind = BlockMeasurement(tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
         if cut == 0:
             measured.append(kind)
         else:
@@ -90,10 +90,10 @@ def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     """Each row is a whole request: the first machine (here the device) runs the blocks up to the split point, and the edge the rest."""
     rows = select_model_rows(rows, "{Model name}", config)
     last = 1 + max(int(row.number("Split point")) for row in rows)
-    measured = [make_input_row(rows[0], _SPLITRL_INPUT_BYTES)]
+    measured = [make_input_row(_SPLITRL_INPUT_BYTES)]
     for row in rows:
         cut = int(row.number("Split point"))
-        first = BlockMeasurement(place=row.place, tier="device", start=0, stop=cut, together=True)
+        first = BlockMeasurement(tier="device", start=0, stop=cut, together=True)
         sent_bytes = row.number("Network Transfer Time (s)") * _SPLITRL_BYTES_PER_S
         measured.append(replace(first, seconds=row.number("Partition 1 exec time (s)"), num_bytes=sent_bytes))
         measured.append(replace(first, tier="edge", start=cut, stop=last, seconds=row.number("Partition 2 exec time (s)")))
@@ -118,23 +118,21 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     config = replace(config, model=rows[0]["model"], tiers=config.tiers or _PORTEND_TIERS)
     sizes = _read_portend_bytes(folder / "intermediate_data.txt", config.model)
     exits = _read_portend_exits(folder / "exit_rates.csv.gz", config)
-    from_first = {}
+    from_first = {}  # (tier, block) -> median seconds from the first block up to this one
     for row in rows:
         tier = find_tier(row["instance"], config, row.place)
         if tier is not None and row["partition_start"] == "1" and row["cores"] in ("", "1core"):
             times = [row.number(column) / 1e3 for column in ("latency_1", "latency_2", "latency_3") if row[column]]
             if not times:
                 raise InvalidTable(f"{row.place}: expected a time in latency_1, latency_2 or latency_3, got none")
-            from_first[tier, int(row.number("partition_end"))] = row.place, sorted(times)[len(times) // 2]
-    measured = [make_input_row(rows[0], sizes[0])]
+            from_first[tier, int(row.number("partition_end"))] = sorted(times)[len(times) // 2]
+    measured = [make_input_row(sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
-    for (tier, block), (place, seconds) in sorted(from_first.items(), key=lambda item: item[0][1]):
+    for (tier, block), seconds in sorted(from_first.items(), key=lambda item: item[0][1]):
         added_s = max(0.0, seconds - before_s[tier])
         before_s[tier] = max(seconds, before_s[tier])
         size = sizes[block] if block < len(sizes) else None
-        measured.append(
-            BlockMeasurement(place=place, tier=tier, start=block - 1, stop=block, seconds=added_s, num_bytes=size, exit=exits.get(block))
-        )
+        measured.append(BlockMeasurement(tier=tier, start=block - 1, stop=block, seconds=added_s, num_bytes=size, exit=exits.get(block)))
     return measured
 
 
@@ -172,6 +170,7 @@ def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares
                 f"{path} has no exit after block {block} with threshold {config.threshold:g}; it has blocks 1 to {last} and thresholds"
                 f" {thresholds}"
             )
+        # With threshold 1, every input leaves. `sure` inputs leave at the chosen threshold, and `gone` ones have left at earlier exits.
         (total, right), (sure, sure_right) = counts[block, 1.0], counts[block, config.threshold]
         exits[block] = ExitShares(
             accuracy=right / total,

@@ -1,4 +1,13 @@
-"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to send."""
+"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to send.
+
+    this node sends    the peer answers    this node learns
+    Ping               Pong                the round-trip time, and the telemetry of the peer and of the nodes above it
+    Ping with PROBE    Pong                the rate up, while no other payload measures it
+    Work               Ack                 the rate up, and the peer's backlog
+                       Result              the rate down, if the answer is large
+
+Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and link_estimate.py.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +85,7 @@ class Connection:
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
+        """The payloads without an acknowledgement, by transfer id. A probe has a negative id."""
         self.acknowledged_at_s: dict[int, float] = {}
         """Local id of a request without a result -> when its acknowledgement came."""
         self.on_same_link: Sequence[Connection] = ()
@@ -373,7 +383,10 @@ class Connection:
         return bool(self._nodes) and self._nodes[0].tier == "cloud"
 
     def list_backlogs(self, at_s: float) -> list[tuple[float, float]]:
-        """For edge and cloud: what is left of the reported backlog, and the time until which it contains the acknowledged requests."""
+        """A pair for the edge and one for the cloud: (backlog in seconds, time of the report).
+
+        A backlog contains the requests that were acknowledged until that time. The peer's own backlog is reduced by its work since then.
+        """
         reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
         if reports:
             backlog_s, _, reported_at_s = self._acknowledged or (self._nodes[0].backlog_s, 0, self._pong_at_s)

@@ -1,4 +1,8 @@
-"""Connections from other nodes and from clients."""
+"""A node's view of those below it: which nodes send it pings, and how much work each of them offers.
+
+Each Pong tells a node below about the load from all others (contention.py). A node that will stop waits until no node below needs it.
+Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for answers.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class _Node:
 
 
 class Downstream:
-    """Sends answers to the nodes below and to clients. Its methods return Send instructions."""
+    """The nodes below and their work. A peer must be registered with `is_node` before the values of its Pong are computed."""
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
@@ -99,7 +103,7 @@ class Downstream:
         return [self.send_control(peer, Leaving()) for peer in self._nodes]
 
     def release(self, peer: bytes) -> None:
-        """This node has no more work of the peer."""
+        """The peer has confirmed that this node may stop, because it has no more work here."""
         if peer in self._nodes:
             self._nodes[peer].is_released = True
 
@@ -108,7 +112,7 @@ class Downstream:
         self._nodes.pop(peer, None)
 
     def is_needed(self, at_s: float) -> bool:
-        """Whether a node that pinged lately may still send work, although this one will stop."""
+        """Whether a node below may still send work: it has pinged lately, and has not confirmed that this node may stop."""
         return any(not node.is_released and at_s - node.pinged_at_s < PRESENT_S for node in self._nodes.values())
 
     @property

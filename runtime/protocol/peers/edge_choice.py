@@ -2,12 +2,15 @@
 
 An edge is known from the configuration, from an announcement, or as the successor of an edge whose service has moved. The device
 connects to those that it trusts, and keeps asking them for their offers, so that the next edge is ready when the present one goes.
-It keeps its edge until that is lost, stops or moves: a change costs the result cache and the estimates of the link.
+It keeps its edge until the edge is lost, stops or moves: a change costs the result cache and the estimates of the link.
 
 After a change, new requests go to the new edge at once. The former edge finishes those that it has, and is then released.
 
-With a rule that chooses routes, the edge that it keeps is its home, for training and models. Requests then go to all edges that are ready.
-The cloud may be among them, but never becomes the home.
+The edge that the device keeps is its home edge. With a routing other than `home`, requests go to all edges that are ready, and the home
+edge serves for training and models. The cloud may be among those routes, but never becomes the home edge.
+
+The device's state machine calls `handle`. It updates the table of peers, chooses the home edge (`_reconsider`), adds and removes
+further routes (`_update_routes`), and releases former edges.
 """
 
 from __future__ import annotations
@@ -58,7 +61,8 @@ class EdgeChoice:
         self._peers = peers
         self._trusts = trusts
         self._link_to = link_to
-        self._only = peers.above.name
+        self._preset_address = peers.above.name
+        """Address of the edge that is used without waiting for an offer; empty if the device first asks for offers."""
         self._nobody = Peer(peers.above.connection.clone_for(b""))
         """The node above while no edge is ready."""
         self._listed = [address.encode() for address in listed]
@@ -66,8 +70,9 @@ class EdgeChoice:
         self._noted: set[tuple[bytes, str]] = set()
         self._ask_at_s = self._update_at_s = 0.0
         self._patient_until_s = math.inf
-        peers.by_name = {address: self._make_row(address) for address in self._listed}
-        for address in self._listed[1:] if link_to is not None and self._only else ():
+        """Until when a device that has just started waits for its preferred edge, although another one is ready."""
+        peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
+        for address in self._listed[1:] if link_to is not None and self._preset_address else ():
             peers.add_route(peers.by_name[address])
         self._relate_routes()
 
@@ -75,7 +80,7 @@ class EdgeChoice:
     def _current(self) -> Peer:
         return self._peers.above or self._nobody
 
-    def _make_row(self, address: bytes) -> Peer:
+    def _find_or_make_peer(self, address: bytes) -> Peer:
         return self._peers.by_name.get(address) or Peer(self._nobody.connection.clone_for(address))
 
     # ------------------------------------------------------------ events
@@ -141,7 +146,7 @@ class EdgeChoice:
         """Connect to new edges, forget old ones, and ask for offers."""
         self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)
         before = self._find_trusted()
-        self._peers.by_name = {address: self._update_trust(self._make_row(address)) for address in self._list_wanted()}
+        self._peers.by_name = {address: self._update_trust(self._find_or_make_peer(address)) for address in self._list_wanted()}
         out: list[Instruction] = [Connect(addresses=self._find_trusted())] if self._find_trusted() != before else []
         for edge in self._peers.by_name.values():
             reason = self._find_refusal(edge)
@@ -177,6 +182,7 @@ class EdgeChoice:
     # ------------------------------------------------------------ choosing
 
     def _reconsider(self, at_s: float) -> list[Instruction]:
+        """Note which edges were lost, and change the home edge if `_choose` prefers another."""
         current = self._current
         for lost in self._peers.routes:
             for same in self._list_aliases(lost) if lost.connection.take_loss() else ():
@@ -221,6 +227,7 @@ class EdgeChoice:
                 connection.on_same_link = [other for other in links if other is not connection and links[other] == name]
 
     def _begin(self, edge: Peer, at_s: float) -> list[Instruction]:
+        """Make an edge usable at once with the telemetry in its offer, and tell it that this device uses it."""
         if edge.offer is None:
             return []
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
@@ -277,7 +284,7 @@ class EdgeChoice:
         """Why the edge must get no request; empty if nothing is known against it."""
         if not edge.is_trusted:
             return UNTRUSTED
-        if edge.offer is not None and edge.name != self._only:
+        if edge.offer is not None and edge.name != self._preset_address:
             others = edge.offer.load.nodes[0].other_versions if edge.offer.load.nodes else ()
             for model, version in self._versions.items():
                 if edge.offer.models.get(model) != version and version not in others:

@@ -2,8 +2,9 @@
 
 The peer is lost when nothing arrives from it for `timeout_s` and four times the deviation of its round trips. Time in which this process
 itself did not run does not count. A device with few requests, or with a small budget, lets the connection rest: it sends few pings,
-and silence counts only after a ping.
+and silence counts only after a ping. The longest rest is that of an idle device, which has had no client for `idle_after_s`.
 
+connection.py keeps a Heartbeat and calls most of these functions. The device chooses its rest with `extend_busy` and `choose_rest_s`.
 The compiled simulator compiles this module.
 """
 
@@ -17,7 +18,7 @@ from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstim
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
 QUIET_PERIODS, HURRIED = 2, 4
-"""After a silence of this many periods, pings are sent this many times as often. Each gives TCP a reason to repeat a lost packet."""
+"""After a silence of QUIET_PERIODS periods, pings are sent HURRIED times as often. Each gives TCP a reason to repeat a lost packet."""
 BUSY_REQUESTS = 4.0
 """A device is busy while it has more requests than this in half of `idle_after_s`, as an exponential average."""
 PINGS_PER_PROBE = 5
@@ -110,6 +111,7 @@ def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
     memory_s = idle_after_s / 2
     if busy_until_s == math.inf:
         return at_s + memory_s
+    # the fading count of requests is BUSY_REQUESTS * exp((busy_until_s - at_s) / memory_s); add 1, and solve for the new time
     return at_s + memory_s * math.log(math.exp((busy_until_s - at_s) / memory_s) + 1 / BUSY_REQUESTS)
 
 

@@ -1,6 +1,9 @@
 """Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
+
+connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_answer`
+for the rate down. The `estimate_*_s` functions serve admission control. Those for sending are optimistic, so that doubt refuses no request.
 The compiled simulator compiles this module.
 """
 
@@ -86,7 +89,10 @@ class LinkEstimate:
 
 
 def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
-    """A payload has arrived."""
+    """Measure the rate with the acknowledgement of a payload.
+
+    The payload had left one round trip ago. Its sending began when it was sent, or when the payloads before it had left.
+    """
     late_s = max(0.0, at_s - transfer.due_at_s)
     link.late_deviation_s += DEVIATION_SMOOTHING * (abs(late_s - link.late_s) - link.late_deviation_s)
     link.late_s += MEAN_SMOOTHING * (late_s - link.late_s)
@@ -98,7 +104,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     is_large = transfer.num_bytes >= PROBE_BYTES
     if is_large:
         link.large_at_s = at_s
-    elif at_s - link.large_at_s < LARGE_LASTS_S:
+    elif at_s - link.large_at_s < LARGE_LASTS_S:  # a small payload tells little about the rate, but can call for a probe
         link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
         link.last_s = max(sending_s, SHORTEST_S)
         return

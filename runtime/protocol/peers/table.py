@@ -40,6 +40,7 @@ class Peer:
     """The edge's latest offer."""
     offered_at_s: float = 0.0
     answers: bool = False
+    """Whether the edge answers the queries for its offer."""
     is_leaving: bool = False
     num_unanswered: int = 0
     round_trip_s: float = 0.0

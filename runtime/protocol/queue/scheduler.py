@@ -1,4 +1,11 @@
-"""The scheduler of a node: queues the stages of requests for its workers."""
+"""The scheduler of a node: queues the stages of requests for its workers.
+
+The pipeline (runtime/node/pipeline.py) calls `offer`, which turns a decision into a Run and puts it into the TenantQueue, or refuses it.
+`start_next` gives an idle worker its next Run or batch. `finished` frees the worker, and updates the pace: the ratio of real to
+expected durations (runtime/protocol/admission.py).
+
+The other methods mostly estimate durations, here and on the tiers above, for admission control, hedging and telemetry.
+"""
 
 from __future__ import annotations
 
@@ -209,7 +216,7 @@ class Scheduler:
             return self._queue.list_backlogs()
         return ()
 
-    # ------------------------------------------------------------ details
+    # ------------------------------------------------------------ estimates of a request's times, and batches
 
     def _estimate_decode_s(self, manifest: Manifest, run: Run) -> float:
         """Expected seconds to decode the job's input if it is a picture file."""

@@ -263,6 +263,7 @@ class TenantQueue:
             for key, jobs in groupby(lane.jobs, lambda item: item.key):
                 if key is not None:
                     num_jobs = len(list(jobs))
+                    # a batch takes a fixed time plus a time for each row; all its jobs but one save the fixed time
                     fixed_s = 2 * self._batch_s(key, 1) - self._batch_s(key, 2)
                     saved_s += fixed_s * (num_jobs - math.ceil(num_jobs / self._batching.max_batch))
         return 1 - saved_s / self._fair.waiting_s

@@ -1,4 +1,7 @@
-"""The faults that a node's recent requests show."""
+"""Health warnings from a node's counters: too many of its recent requests have failed, or were decided by the fallback.
+
+NodeMachine calls `find` once a second, and puts the sentences into its Condition, which goes into its status and its reports.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ RECENT_S, LONGEST_S, ENOUGH_REQUESTS = 60.0, 3600.0, 20
 """The requests of the last RECENT_S count. If there are fewer than ENOUGH_REQUESTS, those of up to LONGEST_S ago count too."""
 FEWEST_FAULTS = 3
 FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
+"""Shares of the recent requests above which failures, and fallbacks, are reported. Each also needs FEWEST_FAULTS cases."""
 REMEDIES = {
     "failed_deadline": "they were late; give them more time, or add a server",
     "failed_overload": "no machine had time or budget for them; give them more time, send fewer, or add a server",
@@ -27,6 +31,7 @@ class RecentFaults:
     def __init__(self, tier: Tier) -> None:
         self._failures = list(REMEDIES) if tier == "device" else ["failed_internal"]
         self._before = Counter[str]()
+        """The counters before the first request that still counts as recent."""
         self._since: deque[tuple[float, Counter[str]]] = deque()
         """The time of each change, and the counters after it."""
 

@@ -1,4 +1,7 @@
-"""Notes for a node's log: errors, failed requests and why they failed, who decides, and which models are in memory."""
+"""Notes for a node's log: errors, overload, failed requests, and whether the fallback decides.
+
+NodeMachine calls `check` once a second. The log thus gets a line for a change in the counters, and not one for each request.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ class StateNotes:
         """When a request was last refused because of overload; None without an overload."""
 
     def check(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
-        """Log notes about the changes in the counters since the last call."""
+        """The notes about the changes in the counters since the last call."""
         notes = [*self._check_overload(counters, at_s), *self._check_failures(counters, at_s), *self._check_fallback(counters)]
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
             notes.append(Note(text="requests were tried elsewhere", details={"requests": num_again - self._num_again}))

@@ -21,6 +21,7 @@ def make_encoding(num_clients: int, tolerated: int) -> np.ndarray:
     """The factor of each part in each client's combination: float64 [n, n], with s + 1 values other than zero in a row. 1 <= s < n."""
     index = np.arange(num_clients)
     ends = np.where((index == 0) | (index == num_clients - 1), 0.5, 1.0)
+    # The paper's H, [s, n]. Each row of `factors` is chosen so that H times the row is zero.
     checks = np.cos(np.outer(np.arange(tolerated), np.pi * index / (num_clients - 1))) * ends * (-1.0) ** index
     factors = np.zeros((num_clients, num_clients))
     for row in range(num_clients):

@@ -2,6 +2,9 @@
 
 The parts go first, and then the message without its tensors. So the receiver checks its sender like that of any other message.
 Each connection moves one such message at a time in each direction.
+
+    sender:    `send` ──TensorPart──► receiver: `on_part` ──PartTaken──► sender: `on_part` sends the next part, and at last the message
+    receiver:  `complete` puts the tensors back into the message
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ STALLED_S = 60.0
 """A transfer without progress is dropped after this time. A window of parts takes this long at 0.14 Mbit/s."""
 
 _Link = tuple[Source, bytes]
+"""One connection: whether it leads up or down, and the peer."""
 
 
 def pack_weights(tensors: Sequence[np.ndarray]) -> Payload:

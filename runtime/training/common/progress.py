@@ -30,6 +30,7 @@ class ServerProgress:
         self._job = job
         self._records = list(records)
         self._evaluating: RoundRecord | None = None
+        """Record of the last round while it waits for `add_evaluation`."""
         self._began_at_s = at_s - (self._records[-1].at_s if self._records else 0.0)
         self._failed_in_a_row = 0
         self._requested_tau: int | None = None

@@ -102,13 +102,13 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     held: dict[str, Held] = msgspec.field(default_factory=dict)
     """Examples that clients have already uploaded, at the server of a centralised job."""
     num_held_back: int = 0
+    """Number of the client's own examples that it holds back for evaluation."""
     classes: bytes = b""
+    """One bit for each class: whether the client's own data have training examples of it."""
     hardware: str = ""
+    """Name of the hardware on which the node trains, for users."""
     left_out: list[str] = msgspec.field(default_factory=list)
-    """Lines about the files and folders of its own data that a client does not read.
-
-    This and the three fields above go into FitReady: the number of held-back examples, one bit per class, and the client's hardware.
-    """
+    """Lines about the files and folders of its own data that a client does not read."""
     first_weights: np.ndarray | None = None
     """The original weights of the job's model, even after a restart. Only at the server of a federated job."""
 

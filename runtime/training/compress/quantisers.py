@@ -1,4 +1,6 @@
-"""`qsgdB`: unbiased stochastic quantisation to B bits.
+"""Quantisers of updates: `Qsgd`, `Sign`, and `Uncompressed`, which changes nothing. A bucket is a run of elements that share a scale.
+
+`qsgdB`: unbiased stochastic quantisation to B bits.
 
     Q(v_i) = ||v||_2 sign(v_i) xi_i / s,   xi_i = floor(s |v_i| / ||v||_2 + u),  u uniform in [0, 1)
 

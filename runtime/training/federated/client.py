@@ -33,12 +33,16 @@ class FederatedClient(RoleBase):
         self._name = ports.name
         self._num_examples = prepared.num_examples
         self._round: Round | None = None
+        """The round in progress; None between rounds."""
         self._arrived_at_s = 0.0
         self._num_rounds = 0
         self._last_round = -1
+        """Number of the last round that has ended here, with or without an update."""
         self._transfer: int | None = None
         self._sent_round = -1
+        """Round of the last update, or -1 if it was not sent. The compressor keeps its state only after an update that was sent."""
         self._answer: tuple[Contribution, Payload] | None = None
+        """The last update. It is sent again if it may be lost (`_is_lost`) and the aggregator repeats its round."""
         self._is_lost = False
         self._sent_bytes = 0
         self._sending_s = 0.0

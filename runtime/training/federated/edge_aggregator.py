@@ -1,5 +1,9 @@
 """The edge in hierarchical federated learning: averages its devices for `edge_rounds` rounds, then updates the cloud.
 
+The edge is a client of the cloud, and a server to its devices. One outer round of the cloud has `edge_rounds` inner rounds:
+
+    Round from the cloud ──► open an inner round ──► Aggregate ──► Aggregated ──► next inner round, or Contribution to the cloud
+
 The time until the cloud's deadline is divided among the remaining steps, so that a silent device does not make the edge miss it.
 
 Source: Liu et al., "Client-Edge-Cloud Hierarchical Federated Learning", ICC 2020, algorithm 1 (HierFAVG).
@@ -35,14 +39,19 @@ class EdgeAggregator(RoleBase):
         self._rounds = Rounds(job, clients, prepared.num_parameters, ports, is_edge=True)
         self._needs_base = job.clients_need_base
         self._outer: Round | None = None
+        """The cloud's round in progress; None between rounds."""
         self._arrived_at_s = 0.0
         self._base: np.ndarray | None = None
+        """The cloud's weights, from which the edge's update is the difference. The frozen base model is `_rounds.base`."""
         self._weights: np.ndarray | None = None
+        """The weights from which the next inner round starts."""
         self._inner = 0
+        """Finished inner rounds of the outer round. `_failed` counts the failed ones."""
         self._failed = 0
         self._num_done = 0
         self._last_round = -1
         self._collected: Collected | None = None
+        """The inner round that the trainer is aggregating."""
         self._sums: dict[str, float] = {}
         self._join_at_s = math.inf
         self._transfer: int | None = None
@@ -138,6 +147,7 @@ class EdgeAggregator(RoleBase):
         return "no device has joined"
 
     def _open(self, at_s: float) -> list[Instruction]:
+        """Open the next inner round, with an equal share of the time that is left."""
         assert self._outer is not None
         assert self._weights is not None
         number = self._outer.round * ATTEMPTS_PER_ROUND + self._inner + self._failed
@@ -148,6 +158,7 @@ class EdgeAggregator(RoleBase):
         return self._rounds.open(message, self._weights, at_s)
 
     def _advance(self, at_s: float) -> list[Instruction]:
+        """Repeat a failed inner round or give up; aggregate a closed one, and tell the cloud which devices it lacks."""
         if self._outer is None or self._weights is None or self._collected is not None:
             return []
         if self._rounds.phase == "failed":

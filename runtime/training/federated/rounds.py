@@ -1,5 +1,7 @@
 """Runs federated rounds one at a time: sends weights to the clients, and collects their updates until a quorum or the deadline.
 
+`FederatedServer` and `EdgeAggregator` each own a `Rounds`. It keeps the joined clients, and a `RoundState` for the current round.
+
 join ──► [joined] ──open──► [open] ──closed──► take ──► Collected
                               │ Contribution ─Ack─► Decode ─► Decoded ─► RoundState
                               └─ deadline without quorum ──► failed
@@ -150,21 +152,21 @@ class Rounds:
         name = join.client
         current = self._open
         member = self._members.setdefault(name, Member())
-        is_other = member.peer != peer  # another process, which has not received the weights
+        is_new_peer = member.peer != peer  # another process, which has not received the weights
         member.peer = peer
         member.num_examples = join.num_examples
         member.alive_at_s = at_s
-        member.base_digest = join.base if is_other or not join.is_busy else member.base_digest  # a busy one may just be receiving it
+        member.base_digest = join.base if is_new_peer or not join.is_busy else member.base_digest  # a busy one may just be receiving it
         self._leave_out_absent(at_s)
         if (
             current is None
-            or (join.is_busy and not is_other)
+            or (join.is_busy and not is_new_peer)
             or at_s >= current.state.config.deadline_at_s
             or name in current.decoding
             or not current.state.is_waiting_for(name)
         ):
             return []
-        if is_other:
+        if is_new_peer:
             member.timer = RetransmissionTimer(AGAIN_S)
             member.timer.send(at_s)
         elif at_s < member.timer.due_at_s:
@@ -349,6 +351,7 @@ class Rounds:
             self._open.state.end_without(self._find_absent(at_s), needs_quorum=not self.only_scores)
 
     def _hand_out(self, current: _OpenRound, name: str, at_s: float) -> Instruction:
+        """Send the round's message and weights to one client, and count the bytes."""
         member = self._members[name]
         config = current.state.config
         within_s = max(0.0, config.deadline_at_s - at_s)
@@ -381,6 +384,7 @@ class Rounds:
         """Called before the weights of a round are sent."""
 
     def _masking(self, client: str) -> Masking | None:
+        """The client's masking settings. Only `SecureRounds` has any."""
         return None
 
     def _count_drawn(self, num_clients: int) -> int:

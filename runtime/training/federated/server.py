@@ -62,21 +62,25 @@ class FederatedServer(RoleBase):
         self._rounds = self._make_rounds(clients, prepared.num_parameters)
         self._rounds.base = BaseModel.from_vector(prepared.base) if prepared.base is not None else None
         self._controller = _make_controller(job)
-        self._compares = job.tau.rule == "adaptive" and job.architecture != "hierarchical"  # edges do not forward gradients
+        self._asks_for_estimates = job.tau.rule == "adaptive" and job.architecture != "hierarchical"
+        """Whether clients estimate their loss surface for adaptive tau. Edge aggregators do not forward gradients."""
         self._tau = prepared.tau or self._controller.start()
         if job.tau.rule == "fixed":  # the checkpoint may be from a start with another tau
             self._tau = msgspec.structs.replace(self._tau, tau=job.tau.tau)
-        self._waits = job.target_accuracy is not None or job.tau.rule == "decided"
+        self._waits_for_evaluation = job.target_accuracy is not None or job.tau.rule == "decided"
+        """Whether the next round waits for the evaluation of the last one."""
         unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if prepared.records else 0
         self._attempt = max(prepared.attempt + unsaved, int(at_s))  # above the numbers of an earlier start, with or without a folder
         self._progress = ServerProgress(job, prepared.records, at_s, finished=self._tau.finished)
         self._collected: Collected | None = None
+        """The round that is being aggregated."""
         self._unsaved: Save | None = None
         """Task to save the round that is being evaluated."""
         self._scores: dict[str, Tally] = {}
         """Client -> its score of the current weights."""
         self._first_weights = prepared.first_weights
         self._is_comparing = False
+        """Whether the final round has begun, in which clients compare the job's first weights with its last."""
         self._by_client: dict[str, Outcomes] = {}
         self._by_class: np.ndarray = np.zeros((len(job.data.classes), 4), np.int64)
         """Outcomes of each class, summed over the clients. The per-class Outcomes of a single client are not kept."""
@@ -186,7 +190,7 @@ class FederatedServer(RoleBase):
             round=self._attempt,
             tau=tau,
             reply_within_s=self._job.round_deadline_s,
-            compare=self._compares,
+            compare=self._asks_for_estimates,
             num_rounds=self._progress.num_rounds,
             loss=self._find_last_loss(),
             drift=records[-1].drift if records else None,
@@ -197,13 +201,14 @@ class FederatedServer(RoleBase):
         return self._rounds.open(message, self._weights, at_s)
 
     def _choose_scoring(self) -> Scoring:
+        """What clients with their own data measure in the next round. `first`: they score the weights first, and then train."""
         if self._job.data.is_own and not self._progress.num_rounds:
             return "first"
         if not self._job.data.is_own or self._unsaved is None:
             return "no"
         if self._is_comparing:
             return "compare"
-        if self._waits or self._progress.is_over:
+        if self._waits_for_evaluation or self._progress.is_over:
             return "only"
         return "first"
 
@@ -249,6 +254,7 @@ class FederatedServer(RoleBase):
         return [task]
 
     def _on_aggregated(self, result: Aggregated, at_s: float) -> list[Instruction]:
+        """Take the new weights, choose the next tau and add the record. Then evaluate, save or open the next round, as is due."""
         collected = self._collected
         self._collected = None
         if collected is None:
@@ -275,7 +281,7 @@ class FederatedServer(RoleBase):
         if self._job.data.is_own:
             return self._open(at_s)
         evaluate = Evaluate(job=self._job.name, weights=self._weights)
-        if self._waits:
+        if self._waits_for_evaluation:
             return [evaluate]
         return [*self._open_next(at_s), evaluate]
 
@@ -289,7 +295,7 @@ class FederatedServer(RoleBase):
         else:
             comparison = None
         self._progress.add_evaluation(result.accuracy, result.test_loss, result.error, held_back=dict(self._scores), comparison=comparison)
-        out = self._open_next(at_s) if self._waits else []
+        out = self._open_next(at_s) if self._waits_for_evaluation else []
         return [*out, msgspec.structs.replace(save, records=self._progress.records), *self._advance(at_s)]
 
     def _open_next(self, at_s: float) -> list[Instruction]:

@@ -1,4 +1,8 @@
-"""The trainer of a client in a federated job: local steps, and accuracy on the examples that it holds back."""
+"""The trainer of a client in a federated job: local steps, and accuracy on the examples that it holds back.
+
+In a round, `local_steps` loads the frozen base model if it was sent, scores the weights if asked to, trains, and encodes the update.
+`MaskingTrainer` and `RedundantTrainer` override single steps.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +150,8 @@ class ClientTrainer:
         count = len(self._held_back.labels)
         if not count:
             return None
-        own = flat.to_vector(self._network) if self._job.tau.rule == "adaptive" else None  # which compares them with the new ones
+        # Adaptive tau compares the client's own weights with the global ones, so scoring must put them back.
+        own = flat.to_vector(self._network) if self._job.tau.rule == "adaptive" else None
         flat.from_vector(self._network, weights)
         logits = compute_logits(self._network, self._held_back, after)
         self._logits = {task.num_rounds: logits}

@@ -1,4 +1,7 @@
-"""Encode and decode updates between nodes: compressed gradients, running statistics, and sketches for adaptive tau."""
+"""Encode and decode updates between nodes: compressed gradients, running statistics, and sketches for adaptive tau.
+
+A payload has these tensors, in this order: the compressor's frames, the running statistics if any, and a gradient's sketch if any.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,9 @@ class UpdateCodec:
         self._sketch = Sketch(num_trained, job.seed)
         self._compressor = find_compressor(job.compressor, job.rounds)
         self._memory = self._compressor.start(num_trained)
+        """The compressor's state before the last update, or the initial or restored state."""
         self._after: CompressorState | None = None
+        """The compressor's state after the update of round `_after_round`. It replaces `_memory` once that update is known to be sent."""
         self._after_round = -1
         self._rng = np.random.default_rng([job.seed, seed])
 

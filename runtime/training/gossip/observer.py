@@ -47,14 +47,17 @@ class GossipObserver(RoleBase):
         self._start: np.ndarray = prepared.weights
         self._latest: dict[str, GossipState] = {}
         self._peers: dict[str, bytes] = {}
+        """Name -> connection of each peer that has joined."""
         self._timers: dict[str, RetransmissionTimer] = {}
         """Retry timers of peers that were sent weights and have not reported since."""
         self._progress = ServerProgress(job, (), at_s)
         self._rounds: dict[int, _RoundStates] = {}
+        """Round -> the states reported for it so far. Peers do not wait for each other, so several rounds can be incomplete."""
         self._assessing: _RoundStates | None = None
         self._next_round = min(job.evaluate_every, job.rounds)
-        self._round_states_bytes = self._sent_bytes = 0
-        """Bytes of weights received from and sent to peers since the last record."""
+        """The next round that gets a record."""
+        self._received_bytes = self._sent_bytes = 0
+        """Bytes of gossip received from peers, and of weights sent to them, since the last record."""
 
     # ------------------------------------------------------------ events
 
@@ -65,7 +68,7 @@ class GossipObserver(RoleBase):
                 return self._on_join(client, event.peer, event.at_s)
             case Gossip(target=target) if target in self._peers:
                 ack = self._ports.acknowledge(event)
-                self._round_states_bytes += event.num_bytes
+                self._received_bytes += event.num_bytes
                 return [*ack, self._send(target, event.message, event.payload)]
             case PeerState(client=client) if client in self._names:
                 return self._on_state(event, event.message)
@@ -79,7 +82,7 @@ class GossipObserver(RoleBase):
         received = self._assessing
         self._assessing = None
         self._progress.add(self._make_record(received, result, at_s))
-        self._round_states_bytes = self._sent_bytes = 0
+        self._received_bytes = self._sent_bytes = 0
         self._next_round = min(self._next_round + self._job.evaluate_every, self._job.rounds)
         return self._assess(at_s)
 
@@ -211,7 +214,7 @@ class GossipObserver(RoleBase):
             compute_s=max(state.metrics.get("compute_s", 0.0) for state in states),
             transfer_s=max(state.metrics.get("transfer_s", 0.0) for state in states),
             waiting_s=0.0,
-            up_bytes=(round(sum_metric("up_bytes")), self._round_states_bytes if by_wan else 0),
+            up_bytes=(round(sum_metric("up_bytes")), self._received_bytes if by_wan else 0),
             down_bytes=(round(sum_metric("down_bytes")), self._sent_bytes if by_wan else 0),
             device_joules=sum_metric("joules"),
             refused={name: count for name, count in refused.items() if count},

@@ -102,6 +102,7 @@ def _fit_power_law(recordings: Sequence[Recording], value_of: Callable[[RoundRec
     ]
     if not rows:
         return PowerLaw()
+    # Columns: tau, the loss before the round, and the value to fit.
     logarithms = np.log(rows)
     means = logarithms.mean(axis=0)
     inputs, values = np.split(logarithms - means, [2], axis=1)

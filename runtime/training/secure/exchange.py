@@ -56,14 +56,18 @@ class MaskExchange:
         self._ports = ports
         self._peer_of = peer_of
         self._numbers = {name: index for index, name in enumerate(examples, start=1)}
+        """Client -> its number in the masking protocol, from 1."""
         largest = max(examples.values())
         self._weights = {name: count / largest for name, count in examples.items()}
+        """Client -> weight of its update in the sum, in (0, 1]."""
         self.phase: ExchangePhase = "keys"
         self.loss: Loss | None = None
+        """Why the exchange has failed, in the phase `lost`."""
         self.gone: set[str] = set()
         """Clients that have left the round, or whose updates cannot be unmasked."""
         self._keys: dict[str, KeyPair] = {}
         self._shares: dict[str, dict[int, bytes]] = {}
+        """Sender -> recipient's number -> the shares that the sender has sealed for that recipient."""
         self._survivors: tuple[str, ...] = ()
         self._revealed: dict[str, Revealed] = {}
         self._up_bytes = self._down_bytes = 0

@@ -5,6 +5,8 @@ weights. In 32-bit fixed point, a client declines unless |w_i x_i| <= LARGEST. W
 LARGEST K / 2^32, 3e-8 for 8 clients.
 
 Running statistics have the scale of the data, so each travels as several digits, whose sums are exact.
+
+A client's `MaskingTrainer` (trainer.py) uses `Masker`. The server's `UnmaskingTrainer` uses `read_masked` and `unmask_mean`.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ class SecureServer(FederatedServer):
     def __init__(self, job: FitJob, clients: tuple[str, ...], prepared: Prepared, ports: Ports, at_s: float) -> None:
         super().__init__(job, clients, prepared, ports, at_s)
         self._waiting: Aggregate | None = None
+        """The aggregation of the closed round, held back until enough clients have revealed their shares."""
 
     def on_message(self, event: Received) -> list[Instruction]:
         """Handle masking messages, and pass all others to FederatedServer."""
@@ -69,6 +70,7 @@ class SecureServer(FederatedServer):
         return self._on_scored(at_s)
 
     def _aggregate(self, at_s: float) -> list[Instruction]:
+        """Hold the aggregation back, and ask the clients whose updates count to reveal their shares."""
         (task,) = super()._aggregate(at_s)
         assert isinstance(task, Aggregate)
         assert self._masked.exchange is not None
@@ -77,6 +79,7 @@ class SecureServer(FederatedServer):
         return self._masked.exchange.ask(self._collected.clients, at_s)
 
     def _record(self, collected: Collected, result: Aggregated, at_s: float) -> RoundRecord:
+        """The record of the round, with the cost of masking. Its bytes are added to (uplink, WAN) in both directions."""
         record = super()._record(collected, result, at_s)
         assert self._masked.exchange is not None
         cost = self._masked.exchange.get_cost()

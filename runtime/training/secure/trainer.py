@@ -20,6 +20,7 @@ class MaskingTrainer(ClientTrainer):
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
         self._sizes = count_masked(prepare.job, self.prepared.num_parameters, flat.count_trainable(self._network))
+        """Lengths of the parts of a masked vector: (outcomes, trained weights, digits of running statistics)."""
         self._masker = Masker(sum(self._sizes))
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
@@ -27,6 +28,7 @@ class MaskingTrainer(ClientTrainer):
         return MaskingAnswered(job=task.job, round=task.round, message=self._masker.answer(task.message))
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
+        """Mask the update. Zeros fill the place of the outcomes, because all masked vectors have one layout."""
         num_outcomes, num_trained, _ = self._sizes
         values = np.pad(update, (num_outcomes, 0))
         return EncodedUpdate(b"", self._masker.mask(values, task.round, task.sealed, update.size - num_trained))
@@ -39,5 +41,5 @@ class MaskingTrainer(ClientTrainer):
             round=task.round,
             header=UpdateHeader(client=self._node, round=task.round, num_examples=1, metrics={"loss": 0.0}),
             payload=self._masker.mask(values, task.round, task.sealed),
-            outcomes=[outcomes.sum(axis=0).tolist()],
+            outcomes=[outcomes.sum(axis=0).tolist()],  # the totals over all classes are sent unmasked
         )

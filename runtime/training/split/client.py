@@ -1,6 +1,8 @@
 """The client in split learning: runs the layers before the cut, and exchanges activations and gradients.
 
 Join ──part──► SplitTask ─► activations ──gradients──► SplitTask ─► activations of the next step ──► ... ─► part ──done
+Each message is called a leg. The `part` is the weights of the layers before the cut. split/tasks.py lists the answer to each leg.
+
 A message without an answer is sent again unchanged, and the server computes it once. The client accepts only the answer to its last
 message, so no gradient is applied twice.
 """

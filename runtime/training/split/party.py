@@ -4,8 +4,8 @@
     stages 0..c   -->  stages c..S      activations
                   <--                   gradients
 
-Each side's weights stay private. The server has the labels, or the client if labels may not leave the device. The client then
-receives the logits and returns their gradients (U-shaped split).
+The server computes the loss, unless labels may not leave the device. The client then receives the logits and returns their gradients
+(U-shaped split).
 Source: Gupta & Raskar, "Distributed learning of deep neural network over multiple agents", JNCA 2018 (arXiv:1810.06060); without sharing
 labels: Vepakomma et al., arXiv:1812.00564, section 2.
 """
@@ -65,7 +65,7 @@ class Party:
 def compute_loss_and_gradient(logits: Tensors, labels: np.ndarray) -> tuple[float, Tensors]:
     """Mean cross-entropy of logits [N, C] for int64 labels [N], and its gradient. Computed by the owner of the labels.
 
-    For several exits, the loss is the sum over their logits, as in `drlctl.runtime.models.learn.train.objective`.
+    For several exits, the loss is the sum over their logits.
     Raises InvalidTensor unless all logits are [N, C] and the N labels are below C.
     """
     if not logits or any(each.ndim != 2 or each.shape[:1] != labels.shape for each in logits):

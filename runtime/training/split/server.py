@@ -2,6 +2,9 @@
 
 server ──Round (all weights)──► SplitTask ─► part down ──activations──► SplitTask ─► gradients down ──► ... ──part──► SplitTask
        ◄────────────────────────────── Contribution (the update of all) ◄── update ◄──────────────────────────────────────┘
+A leg is one message between a client and the split server. The `part` is the weights of the stages before the cut. The split server sends
+it down at the start of a round, and gets it back trained at the end. split/tasks.py lists the answer to each leg.
+
 The server above sees ordinary federated clients with whole networks. If a client falls silent, or one of its steps fails, Declined is sent
 up and down.
 """

@@ -46,6 +46,7 @@ class SplitHalf:
         self.num_steps = 0
         self._round = -1
         self._before = b""
+        """Checkpoint from the start of round `_round`, for a repetition of that round."""
         if path is not None and path.is_file():
             self.num_steps = load_training(path.read_bytes(), module, self._optimiser)
 

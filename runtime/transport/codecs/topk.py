@@ -61,7 +61,7 @@ class TopKCodec:
         return dense.reshape(spec.shape)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Upper bound, exact for tensors without zeros."""
+        """Upper bound of the frame's size. The true size depends on the number of zeros, and on the gaps between the kept elements."""
         dtype = get_dtype(spec)
         size = count_elements(spec)
         if dtype not in LOSSY_DTYPES:

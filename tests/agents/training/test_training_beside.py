@@ -18,7 +18,8 @@ from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPO
 from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
 from drlctl.agents.training.tau_ppo import TauPPO, compute_group_advantages, find_last_of_rounds
 from drlctl.agents.training.train import TrainResult, train
-from drlctl.agents.wrappers.tau_env import GROUP_SIZE, TauEnv
+from drlctl.agents.wrappers.groups import GROUP_SIZE
+from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.features.encoder import PRIOR_INDEX
 from drlctl.envs.features.job import TAU_PRIOR_INDEX
