@@ -122,10 +122,9 @@ def measure_shift(site: Site) -> None:
     site.pictures = map(spoil, site.pictures)
     for number in range(10, 401, 10):
         site.play(9 * 0.15, 0.15)
-        with urllib.request.urlopen(f"{URL}/metrics") as reply:
-            if b'goal="changed_answers",state="at risk"' in reply.read():
-                print(f"shift: withdrawn within {number} requests")
-                break
+        if "withdrawn" in site.read_goals():
+            print(f"shift: withdrawn within {number} requests")
+            break
     site.play(30, 0.15)
     print("200 requests later:", site.read_goals())
 

@@ -213,8 +213,8 @@ class RawState:
             prices=prices if prices.any() else None,
         )
 
-    def part(self, columns: slice) -> RawState:
-        """A range of the observations, without a copy."""
+    def part(self, columns: slice | np.ndarray) -> RawState:
+        """Some of the observations: a range of them without a copy, or copies of those with these indices."""
         arrays = {name: getattr(self, name) for name in self.__slots__}
         return RawState(**{name: array[..., columns] for name, array in arrays.items() if array is not None})
 

@@ -37,12 +37,14 @@ JOULE_RANGE = 100.0
 """The same range for a joule.  At its top, the energy of a request costs as much as a miss.  Above that, a device would prefer to miss."""
 NEW_SHARE = 0.01
 """The weight of the newest request in the mean energy of a request."""
+LEAST_JOULES = 1e-9
+"""Joules have no price while the mean energy of a request is below this, as before the first request."""
 AIMED_MISSES = 0.25
 """A device aims at this share of the allowed misses, because they come in bursts."""
 MOST_MISSES, MISS_RANGE = 20.0, 100.0
 """`MOST_MISSES` is the largest debt, in misses.  At that debt, a miss costs `MISS_RANGE` times its usual cost."""
 HIGH_DEBT = 0.9
-"""A goal is at risk once its debt reaches this share of the maximum."""
+"""A goal is at risk once its debt reaches this share of the maximum.  The goal `in_time` must also have used half of its misses."""
 PACKET_FACTOR, MESSAGE_BYTES, HEARTBEAT_BYTES = 1.08, 300.0, 1300.0
 """The modelled traffic: a factor for the packet headers of a payload, the further bytes of its message, and a ping with its answer."""
 CONTROL_SHARE = 0.025
@@ -86,7 +88,14 @@ class Accounts:
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
     request_joules: float = 0.0
-    """The recent mean energy of an answered request; 0 before the first one."""
+    """The recent mean energy of a computed answer; 0 before the first one."""
+
+
+def is_sound(accounts: Accounts) -> bool:
+    """Whether accounts from a file have windows of the right length, and shares between 0 and 1."""
+    windows = (accounts.requests, accounts.misses, accounts.dear_misses, accounts.traffic.spent, accounts.energy.spent)
+    shares = (accounts.slot_left, accounts.miss_debt / MOST_MISSES, accounts.traffic.unknown_share, accounts.energy.unknown_share)
+    return all(len(window.slots) == NUM_SLOTS + 2 for window in windows) and all(0 <= share <= 1 for share in shares)
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
@@ -160,10 +169,10 @@ def spend(budget: Budget, amount: float) -> None:
         _add(budget.spent, amount)
 
 
-def charge_energy(accounts: Accounts, joules: float, is_answered: bool) -> None:
-    """Charge the energy of a request that has ended."""
+def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
+    """Charge the energy of a request that has ended, without heartbeats.  `is_computed`: it got an answer that was not reused."""
     spend(accounts.energy, joules)
-    if is_answered:
+    if is_computed:
         share = NEW_SHARE if accounts.request_joules else 1.0
         accounts.request_joules += share * (joules - accounts.request_joules)
 
@@ -205,7 +214,7 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
     miss_factor = MISS_RANGE ** (accounts.miss_debt / MOST_MISSES) if accounts.in_time else 1.0
     per_byte = BYTE_PRICE * (BYTE_RANGE ** measure_debt(accounts.traffic) - 1)
     per_request = miss_factor * (JOULE_RANGE ** measure_debt(accounts.energy) - 1) / JOULE_RANGE
-    per_joule = per_request / accounts.request_joules if accounts.request_joules > 0 else 0.0
+    per_joule = per_request / accounts.request_joules if accounts.request_joules > LEAST_JOULES else 0.0
     return miss_factor - 1, per_byte, per_joule
 
 
@@ -224,7 +233,10 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
     if accounts.in_time:
         share = max(0.0, float(1 - accounts.misses.total / max(1, accounts.requests.total)))
         is_failing = share < accounts.in_time
-        state = _judge(is_failing, 1.0 if is_failing and accounts.dear_misses.total >= 1 else accounts.miss_debt / MOST_MISSES)
+        debt_share = accounts.miss_debt / MOST_MISSES
+        if is_failing and accounts.dear_misses.total >= 1:
+            debt_share = 1.0
+        state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(is_failing, debt_share)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:
         views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "it has spent too fast, so requests stay on the device"))

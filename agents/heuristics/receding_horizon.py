@@ -1,7 +1,8 @@
 """Receding horizon: the candidate with the least cost for this request and the next ones, if greedy decides those.
 
 Later requests are assumed to arrive at the estimated rate.  The queues grow by each decision's work and shrink with time, and the links
-keep their rates.  Only the first decision is executed, and every request is planned anew.
+keep their rates.  Later requests have this one's input size and prices.
+Only the first decision is executed, and every request is planned anew.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ import numpy as np
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
+from drlctl.runtime.messages import TIERS
 
 NUM_LATER = 8
 """Number of later requests in each plan."""
 LEAST_RATE_PER_S = 1e-3
-_QUEUES = [ROW[f"{tier}_backlog_s"] for tier in ("device", "edge", "cloud")]
+_QUEUES = [ROW[f"{tier}_backlog_s"] for tier in TIERS]
 _LINKS = [ROW[f"{link}_outstanding_bytes"] for link in ("uplink", "wan")]
 _RATES = [ROW[f"{link}_rate_bytes_per_s"] for link in ("uplink", "wan")]
 
@@ -25,7 +27,7 @@ class RecedingHorizon(Rule):
 
     def __init__(self, catalogue: CostModel) -> None:
         super().__init__("receding-horizon", catalogue)
-        self._work_s = np.array([catalogue.mean(name) for name in ("device_s", "edge_s", "cloud_s")])
+        self._work_s = np.array([catalogue.mean(f"{tier}_s") * catalogue.cores(tier).load_factor for tier in TIERS])
         self._sent_bytes = np.array([catalogue.mean(name) for name in ("uplink_bytes", "wan_bytes")])
 
     def values(self, raw: RawState) -> FloatArray:
@@ -33,8 +35,7 @@ class RecedingHorizon(Rule):
         num = len(raw)
         num_decisions = len(self.decisions)
         total = np.array(self.predictor.run(raw).cost)
-        later = RawState(np.tile(raw.matrix, num_decisions))  # the plan that begins with decision d for request n: d * N + n
-        # `later` has only the matrix.  So later requests have the usual machines and inputs, and no prices of goals or privacy limit.
+        later = raw.part(np.tile(np.arange(num), num_decisions))  # the plan that begins with decision d for request n: d * N + n
         later.deadline_s = self.cost_model.deadline_s
         # An overdue acknowledgement counts as further bytes on the uplink, so that it drains like a queue.
         later.uplink_outstanding_bytes += later.uplink_overdue_s * later.uplink_rate_bytes_per_s

@@ -103,6 +103,8 @@ def command(
     options = RequestOptions(
         model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
     )
+    if rate is not None and output is not None:
+        raise typer.BadParameter("--rate keeps no answers; leave out one of the two", param_hint="--output")
     options["tensors"] = output is not None
     with Client(address) as client:
         if is_video(data) or is_live is not None:

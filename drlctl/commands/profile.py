@@ -59,6 +59,8 @@ def command(
         _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
         return
     if table is not None:
+        if scenario or settings or privacy:
+            raise typer.BadParameter("a table needs no scenario, --set or --privacy; leave them out", param_hint="--from")
         _profile_from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario

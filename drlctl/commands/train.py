@@ -119,7 +119,7 @@ def command(
     with ProgressLine() as progress:
         results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
         if found is not None:
-            results = train_tau(found, training, results, folder, progress)
+            train_tau(found, training, results, folder, progress)
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
         _print_results(best, results)

@@ -41,7 +41,7 @@ MOST_EPISODES = 256
 """The steps that are passed to `train` are at most those of so many episodes.  This limit matters if the episodes are short."""
 
 
-def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> list[Trained]:
+def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> None:
     """Add a network for tau to the bundles of a site's training, if the model has had a job.  Raises what `train` raises.
 
     If that job cannot be simulated, the bundles keep the released network for tau.
@@ -64,13 +64,12 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             learns_requests=False,
         ).bundle
     if (job := source.manifest.cost_model.job) is None:
-        return list(results)
+        return
     note(f"the policy also decides tau, and begins with the best fixed one, {job.tau}")
     if source.is_rule:
         note("it keeps that tau, because no network clearly cost less")
     for one in results:
         save_bundle(load_bundle(Path(one.bundle)).take_tau_network(source), Path(one.bundle))
-    return list(results)
 
 
 def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:

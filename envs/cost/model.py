@@ -30,7 +30,7 @@ from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactor
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
-from drlctl.runtime.errors import InvalidDecision, InvalidProfile
+from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
@@ -372,6 +372,10 @@ def build_cost_model(
     if profile.model != scenario.model:
         raise InvalidProfile(f"the profile is for model {profile.model!r}, but the scenario uses {scenario.model!r}; profile that model")
     _check_profile(profile, split)
+    if scenario.goals.energy_joules and any(info.has_energy for info in profile.variants.values()):
+        raise InvalidConfig(
+            "goals.energy_joules limits modelled energy, but the profile has measured joules; remove the goal or that column"
+        )
     chosen = list_allowed_decisions(profile, scenario) if decisions is None else tuple(decisions)
     for decision in chosen:
         _check_decision(profile, decision)

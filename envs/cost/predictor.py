@@ -156,6 +156,8 @@ class Timeline:
         """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
         self.of_tensors: FloatArray | None = None
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
+        self.mixed: Timeline | None = None
+        """For a timeline of exit paths: the buffers for the means of each decision, which share its inputs."""
         self.contended: RawState | None = None
         """The states, if they have any contention."""
         self.goal_prices: Any = NO_PRICES
@@ -179,7 +181,6 @@ class Predictor:
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
-        self._mixed = BySize(lambda num: Timeline(cost_model.num_decisions, num, dtype, spare_rows, self._exit_paths[num].inputs))
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         self._files = _FileEffects(cost_model, dtype) if cost_model.files is not None else None
         expected = build_expected_quantities(cost_model)
@@ -219,7 +220,9 @@ class Predictor:
         """Predict every decision in N states.  Returns this instance's buffers, [., D, N]."""
         timeline = exit_paths = self.run_exit_paths(raw)
         if self._mixture is not None:
-            timeline = self._mixed[raw.matrix.shape[1]]
+            if exit_paths.mixed is None:
+                exit_paths.mixed = Timeline(len(self._mixture), len(raw), self._dtype, self._spare_rows, exit_paths.inputs)
+            timeline = exit_paths.mixed
             np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
             timeline.contended = exit_paths.contended
             timeline.goal_prices = exit_paths.goal_prices

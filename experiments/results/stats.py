@@ -88,7 +88,7 @@ def estimate_saving(costs: Sequence[np.ndarray], dearer: Sequence[np.ndarray], t
     # To first order, `own - other` is each episode's deviation of the logarithm of the ratio.
     half = _compute_half_width(own - other, PAIRED_SKEWNESS, [means / means.mean() - 1 for means in trainings])
     ratio = float(np.divide(*sums.sum(axis=1)))
-    factor = math.exp(half)
+    factor = math.exp(min(half, 50.0))  # costs of both signs with a mean near 0 could overflow
     return Estimate(mean=1 - ratio, low=1 - ratio * factor, high=1 - ratio / factor)
 
 

@@ -94,7 +94,7 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
     """Like `fetch_file`, for a file that is needed only in memory. A full disk is no error here."""
     if not file.num_bytes:
         return b""
-    if (data := store.read(file.sha256)) is None:
+    if (data := store.unsaved.get(file.sha256) or store.read(file.sha256)) is None:
         data = store.unsaved[file.sha256] = _download(session, file, None)
         store.keep_unsaved()
     return data

@@ -20,7 +20,11 @@ ALL = -1
 TRUST = math.log(20)
 """The log-likelihood ratio from which a choice is trusted."""
 ALARM = math.log(1000)
-"""The CUSUM threshold.  With a limit of 1 %, four changed answers in a row reach it.  Trust takes 446 unchanged ones of each class."""
+"""The CUSUM threshold.  With a limit of 1 %, four changed answers in a row reach it.  Trust takes 447 unchanged ones of each class."""
+REMEMBERED_CHANGES = 40
+"""The counts of a class are halved once the limit allows this many changed answers among them.  So old audits cannot hide new ones."""
+LEAST_CHANGES = 5
+"""The number of changed answers from which the share of a single class is reported.  Fewer often exceed the limit by chance."""
 
 
 @dataclass(slots=True)
@@ -40,6 +44,8 @@ class Tally:
     classes: dict[int, ClassCounts] = field(default_factory=dict)
     failed_class: int | None = None
     """The class in which the choice last failed.  After a failure, the evidence from the model's build does not count."""
+    failed_limit: float = 1.0
+    """The limit at that failure.  The failure does not count under a higher limit."""
     was_served: bool = False
     """Whether any client has received an answer computed with this choice."""
 
@@ -48,12 +54,16 @@ class Tally:
         bad_share = min(3 * limit + 0.03, (1 + limit) / 2)
         for number in (*classes, ALL):
             counts = self.classes.setdefault(number, ClassCounts())
+            if counts.num_audited * limit >= REMEMBERED_CHANGES:
+                counts.num_audited //= 2
+                counts.num_changed -= counts.num_changed // 2
             counts.num_audited += 1
             counts.num_changed += is_changed
             counts.suspicion = max(0.0, counts.suspicion + _compare_shares(bad_share, limit, 1, is_changed))
             if counts.suspicion >= ALARM:
                 self.classes = {}
                 self.failed_class = number
+                self.failed_limit = limit
                 return True
         return False
 
@@ -61,6 +71,12 @@ class Tally:
         """Whether there is enough evidence for each of these classes."""
         counts = (self.classes.get(number, ClassCounts()) for number in classes)
         return all(_compare_shares(limit / 3, limit, one.num_audited, one.num_changed) >= TRUST for one in counts)
+
+    @property
+    def highest_share(self) -> float:
+        """The highest share of changed answers: of all classes together, or of one class with at least LEAST_CHANGES."""
+        shown = [self.overall, *(one for one in self.classes.values() if one.num_changed >= LEAST_CHANGES)]
+        return max(one.num_changed / max(1, one.num_audited) for one in shown)
 
     @property
     def overall(self) -> ClassCounts:

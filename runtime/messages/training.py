@@ -254,8 +254,6 @@ class Join(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Aggregator to client: train from these weights. They follow as a float32 tensor [P], and for a client that lacks the base network
     its weights as another, float32 [F].
-
-    In a `local` job no tensor follows, and the client continues with its own weights.
     """
 
     request_id: int
@@ -349,7 +347,7 @@ class Gossip(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class PeerState(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Peer to observer: its current weights, one float32 tensor [P]. A measurement, whose bytes do not count for the job."""
+    """Peer to observer: its weights, one float32 tensor [P], or none if its training failed. These bytes do not count for the job."""
 
     request_id: int
     job: str

@@ -100,3 +100,8 @@ def test_both_simulators_charge_the_table_s_energy(profile: Profile, tmp_path: P
         costs = np.concatenate([sim.step(np.array([0])).ended.cost for _ in range(20)])
         assert costs == pytest.approx(np.full(len(costs), 3.0))
         assert len(costs) > 5
+
+
+def test_a_budget_of_modelled_energy_is_refused_beside_the_table_s(profile: Profile, tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match="the profile has measured joules"):
+        VectorSim(*resolve(scenario(tmp_path, 'model = "phone"\n[goals]\nenergy_joules = 1e6'), profile), 1)

@@ -45,22 +45,32 @@ def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None
 
 def test_a_goal_is_at_risk_then_out_of_reach_and_met_again() -> None:
     balance, states = open_accounts(in_time=0.9), []
-    for number, is_missed in ((1000, False), (20, True), (200, True), (400, False), (1000, False)):
+    for number, is_missed in ((1000, False), (20, True), (50, True), (150, True), (800, False), (1000, False)):
         for _ in range(number):
             accounts.count_request(balance, is_missed)
         (view,) = accounts.view_goals(balance)
         states.append((view.state, round(view.price)))
-    assert states == [("met", 0), ("at risk", 78), ("out of reach", 99), ("out of reach", 0), ("met", 0)]
+    assert states == [("met", 0), ("met", 88), ("at risk", 99), ("out of reach", 99), ("out of reach", 0), ("met", 0)]
 
 
-def test_each_episode_begins_with_the_first_price() -> None:
-    goals = Goals(in_time=0.99)
-    balance = accounts.set_goals(accounts.Accounts(), goals)
-    assert accounts.compute_prices(balance)[0] == 9
+def test_each_episode_begins_without_a_price() -> None:
+    balance = open_accounts(in_time=0.99)
     accounts.count_request(balance, True)
-    assert accounts.compute_prices(accounts.set_goals(balance, goals))[0] > 9
+    assert accounts.compute_prices(accounts.set_goals(balance, Goals(in_time=0.9, period_s=1000)))[0] > 0
     accounts.restart(balance)
-    assert accounts.compute_prices(balance)[0] == 9
+    assert accounts.compute_prices(balance) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("joules", [1e-3, 50.0])
+@pytest.mark.parametrize("num_misses", [0, 30])
+def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joules: float, num_misses: int) -> None:
+    balance = open_accounts(in_time=0.99, energy_joules=joules)
+    accounts.charge_energy(balance, joules, True)
+    for _ in range(num_misses):
+        accounts.charge_energy(balance, 0.0, False)
+        accounts.count_request(balance, True)
+    per_miss, _, per_joule = accounts.compute_prices(balance)
+    assert per_joule * joules == pytest.approx(0.99 * (1 + per_miss))
 
 
 def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
@@ -76,7 +86,17 @@ def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
     assert accounts.is_used_up(again.balance.traffic)
 
 
-@pytest.mark.parametrize("text", ["", "{", '{"balance": {"period_s": 0}}', '{"balance": {"misses": {"slots": []}}}'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "{",
+        '{"balance": {"period_s": 0}}',
+        '{"balance": {"misses": {"slots": []}}, "saved_at_s": 1e12}',
+        '{"balance": {"miss_debt": 1e6}}',
+        '{"balance": {"energy": {"unknown_share": 1e9}}}',
+    ],
+)
 def test_a_damaged_ledger_begins_anew(tmp_path: Path, text: str) -> None:
     (tmp_path / "ledger.json").write_text(text)
     assert load_ledger(tmp_path / "ledger.json") == Ledger()

@@ -56,7 +56,7 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     request.is_open = has_energy and device.num_open < constants.max_in_flight
     if request.is_open:
         _add_open(world, device, request)
-        request.joules = device.heartbeat_joules
+        request.joules = request.heartbeat_joules = device.heartbeat_joules
         device.heartbeat_joules = 0.0
     return request
 
@@ -82,7 +82,7 @@ def _allocate_request(world: World, node: int) -> SimulatedRequest:
     request.is_decided = request.was_sent = request.is_answered = False
     request.is_held[UPLINK] = request.is_held[WAN] = False
     request.hedge_at_s = request.acknowledged_at_s[UPLINK] = math.inf
-    request.busy_s = request.joules = 0.0
+    request.busy_s = request.joules = request.heartbeat_joules = 0.0
     return request
 
 
@@ -345,7 +345,7 @@ def add_ended(world: World, request: SimulatedRequest) -> None:
     """Charge a request, and keep it until the caller takes its outcome."""
     env = world.env
     balance = hops.update_accounts(world, request.nodes[DEVICE])
-    accounts.charge_energy(balance, request.joules, request.is_answered)
+    accounts.charge_energy(balance, request.joules - request.heartbeat_joules, request.is_answered)
     accounts.count_request(balance, not request.is_answered)
     request.following = env.first_ended
     env.first_ended = request.place
@@ -354,11 +354,20 @@ def add_ended(world: World, request: SimulatedRequest) -> None:
 # ---------------------------------------------------------------- the radio, and rests
 
 
-def on_start(env: Environment, device: DeviceState) -> None:
+def on_start(world: World, node: int) -> None:
     """The episode starts, with a probe."""
-    device.used_at_s = env.now_s
+    device = world.devices[node]
+    device.used_at_s = world.env.now_s
     device.radio_free_at_s = -math.inf
-    device.heartbeat_joules = transmit(env, device, 0.0)
+    device.heartbeat_joules = 0.0
+    charge_heartbeat(world, node)
+
+
+def charge_heartbeat(world: World, node: int) -> None:
+    """Charge the device's accounts, and its next admitted request, with the radio energy of a heartbeat."""
+    joules = transmit(world.env, world.devices[node], 0.0)
+    world.devices[node].heartbeat_joules += joules
+    accounts.spend(hops.update_accounts(world, node).energy, joules)
 
 
 def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:

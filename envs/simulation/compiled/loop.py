@@ -325,7 +325,7 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
         for node in range(len(world.nodes)):
             hops.restart(world, node)
         for node in range(len(world.devices)):
-            device.on_start(world.env, world.devices[node])
+            device.on_start(world, node)
     elif kind == state.UPDATE_ACK:
         hops.on_ack(world, event.hop, event.transfer)
     elif kind == state.AGGREGATION:
@@ -375,7 +375,7 @@ def _on_tick(world: World, node: int) -> None:
         is_lost = hops.is_lost(world, hop)
         for _ in range(hops.ping(world, hop)):
             if is_device:
-                world.devices[node].heartbeat_joules += device.transmit(world.env, world.devices[node], 0.0)
+                device.charge_heartbeat(world, node)
         if is_lost and is_device:
             device.on_loss(world, hop)
         elif is_lost:

@@ -128,6 +128,8 @@ class SimulatedRequest:
     busy_s: float
     """Time that the device's processor has spent on the request."""
     joules: float
+    heartbeat_joules: float
+    """The part of `joules` that is from earlier heartbeats."""
 
 
 @dataclass(slots=True)

@@ -74,7 +74,7 @@ def _format_figures(policy: PolicySummary, goal: float | None) -> tuple[str, ...
 
 def _check_simulator(summary: Summary, live: Summary) -> Iterator[str]:
     gap = summary.sim_to_live
-    if gap is not None and (error := gap.latency_median_abs_pct_error) is not None:
+    if gap is not None and gap.cost_pct_error_by_policy and (error := gap.latency_median_abs_pct_error) is not None:
         costs = gap.cost_pct_error_by_policy.values()
         yield f"Simulated against live: latencies {error:.0f}% off, costs {min(costs):+.0f}% to {max(costs):+.0f}%."
         if error > FAR_OFF_PERCENT:

@@ -139,7 +139,7 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
     """
     if manifest.pictures is None:
         return None
-    chosen = sample_indices(len(examples.labels))[:: max(1, len(examples.labels) // NUM_DECODED)]
+    chosen = sample_indices(len(examples.labels), NUM_DECODED)
     if isinstance(examples.images, PictureFiles):
         files = [examples.get_sent_inputs(index)[0] for index in chosen]
     else:

@@ -80,7 +80,9 @@ class Auditor:
         self._seen_classes = defaultdict[str, set[int]](set)
         self._paused_until = Counter[tuple[str, str]]()
         """(Model version, failed choice) -> the value of `_num_answers` from which the choice may be tried again."""
-        self._num_answers = self._num_unchecked = self._alarmed_until = 0
+        self._unchecked = Counter[str]()
+        """Model version -> the number of its lossy answers since the last audit of one."""
+        self._num_answers = self._alarmed_until = 0
         self._is_suspicious = False
         self._running_id = -1
         self.is_urgent = False
@@ -95,6 +97,11 @@ class Auditor:
     def running(self) -> DeviceRequest | None:
         """The unfinished audit."""
         return self._requests.get(self._running_id)
+
+    @property
+    def _num_unchecked(self) -> int:
+        """The number of lossy answers since the last audit, for the model in use that has most."""
+        return max((self._unchecked[hosted.version] for hosted in self._node.models.in_use.values()), default=0)
 
     @property
     def _needs_urgent_audit(self) -> bool:
@@ -116,7 +123,7 @@ class Auditor:
             return allowance
         classes = name_classes(hosted.manifest)
         trusted = frozenset(choice for choice, tally in tallies.items() if classes and tally.proves(classes, self._limit))
-        failed = frozenset(choice for choice, tally in tallies.items() if tally.failed_class is not None)
+        failed = frozenset(choice for choice, one in tallies.items() if one.failed_class is not None and self._limit <= one.failed_limit)
         return replace(allowance, trusted=trusted, withdrawn=failed - trusted)
 
     def sample(self, request: DeviceRequest, outputs: Payload) -> None:
@@ -130,7 +137,7 @@ class Auditor:
         if served != EXACT:
             if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
                 return  # the owner accepts whatever it changes
-            self._num_unchecked += 1
+            self._unchecked[task.hosted.version] += 1
             self._find_tally(task.hosted, served).was_served = True
         is_chosen = (served != EXACT and self._needs_urgent_audit) or self._random.random() < SAMPLED_SHARE
         if not is_chosen or (summary := _summarise(request, outputs)) is None:
@@ -215,7 +222,7 @@ class Auditor:
         lossy, exact = summary, sample.summary
         if sample.wanted == EXACT:
             lossy, exact = exact, lossy
-            self._num_unchecked = 0
+            del self._unchecked[task.hosted.version]
         manifest = task.hosted.manifest
         kind = make_answer_kind(manifest)
         choice = sample.served or sample.wanted
@@ -245,7 +252,7 @@ class Auditor:
                     answers = name_classes(hosted.manifest).get(tally.failed_class, "all classes")
                     notes.append(f"{choice} of {hosted.manifest.model} is withdrawn, because it changed too many answers of {answers}")
                 elif tally.was_served:
-                    shares.append(tally.overall.num_changed / max(1, tally.overall.num_audited))
+                    shares.append(tally.highest_share)
         is_at_risk |= max(shares) > self._limit
         note = "; ".join(notes) or f"{self._node.counters['audits']} audits since the start"
         return [GoalView("changed_answers", "at risk" if is_at_risk else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]

@@ -61,8 +61,10 @@ def load_ledger(path: Path) -> Ledger:
         return Ledger()
     try:
         ledger = read_json(path, Ledger, "a ledger")
+        if not accounts.is_sound(ledger.balance):
+            raise InvalidInput(f"{path} has impossible values")
         accounts.advance(ledger.balance, max(0.0, time.time() - ledger.saved_at_s))
-    except (InvalidInput, ArithmeticError, IndexError) as exc:
+    except (InvalidInput, ArithmeticError) as exc:
         log.warning("the accounts of the goals begin anew: %s", exc)
         return Ledger()
     return ledger

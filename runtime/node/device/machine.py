@@ -246,7 +246,7 @@ class DeviceMachine:
             self.outcomes.charge_sending(request, send, at_s)
             self.hedging.watch_sent(request, at_s)
         elif isinstance(send.message, messages.Ping):
-            self.outcomes.charge_heartbeat(at_s)
+            accounts.spend(self.ledger.balance.energy, self.outcomes.charge_heartbeat(at_s))
 
     # ------------------------------------------------------------ a request, step by step
 
@@ -479,7 +479,8 @@ class DeviceMachine:
     def _count(self, request_id: int, outcome: messages.Outcome, request: DeviceRequest | None = None) -> None:
         """Charge and report an ended request. On a site, the misses of an experiment are not the application's."""
         client = self.node.clients.get(extract_client(request_id))
-        accounts.charge_energy(self.ledger.balance, outcome.energy_joules, outcome.status == "ok")
+        joules = outcome.energy_joules - (request.heartbeat_joules if request else 0.0)
+        accounts.charge_energy(self.ledger.balance, joules, outcome.status == "ok" and outcome.reused == "no")
         if outcome.status != "bad_input" and not (client and client.has_episode and self.node.releases.present.ref):
             accounts.count_request(self.ledger.balance, outcome.status != "ok")
         self.decider.record_outcome(request_id, outcome, request)

@@ -82,14 +82,17 @@ class Outcomes:
         self._radio = radio
         self._heartbeat_joules = 0.0
 
-    def charge_heartbeat(self, at_s: float) -> None:
-        """Account for the radio energy of a heartbeat, which wakes the radio or keeps it awake."""
-        if self._radio.power.radio_states.has_memory:
-            self._heartbeat_joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
+    def charge_heartbeat(self, at_s: float) -> float:
+        """Account for the radio energy of a heartbeat, which wakes the radio or keeps it awake. Returns its joules."""
+        if not self._radio.power.radio_states.has_memory:
+            return 0.0
+        joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
+        self._heartbeat_joules += joules
+        return joules
 
     def assign_heartbeats(self, request: DeviceRequest) -> None:
         """Charge an accepted request with the energy of the heartbeats since the previous request, whatever its decision."""
-        request.spent_joules += self._heartbeat_joules
+        request.spent_joules = request.heartbeat_joules = self._heartbeat_joules
         self._heartbeat_joules = 0.0
 
     def restart(self) -> None:

@@ -81,6 +81,8 @@ class DeviceRequest:
     """Name of the edge that it was last sent to."""
     spent_joules: float = 0.0
     """Marginal energy of its transfers and of earlier heartbeats (runtime/energy/radio.py), and of computations that gave no answer."""
+    heartbeat_joules: float = 0.0
+    """The part of `spent_joules` that is from heartbeats.  The device's accounts were charged with it when they were sent."""
 
     def clear_load(self) -> None:
         """Forget the load that the request's decision put on machines and links."""

@@ -115,7 +115,7 @@ class Scheduler:
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
-            if self._queue.num_workers > 1 and (self._started or self._queue.num_waiting):
+            if self._queue.num_workers > 1 and (len(self._queue.running) > 1 or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
             self._started[worker] = rows[0]
             return rows[0] if len(rows) == 1 else self._make_batch(rows), dropped

@@ -6,6 +6,7 @@ A payload has these tensors, in this order: the compressor's frames, the running
 from __future__ import annotations
 
 import zlib
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,7 +50,6 @@ class UpdateCodec:
         self._job = job
         self._num_parameters = num_parameters
         self._num_trained = num_trained
-        self._sketch = Sketch(num_trained, job.seed)
         self._compressor = find_compressor(job.compressor, job.rounds)
         self._memory = self._compressor.start(num_trained)
         """The compressor's state before the last update, or the initial or restored state."""
@@ -57,6 +57,11 @@ class UpdateCodec:
         """The compressor's state after the update of round `_after_round`. It replaces `_memory` once that update is known to be sent."""
         self._after_round = -1
         self._rng = np.random.default_rng([job.seed, seed])
+
+    @cached_property
+    def _sketch(self) -> Sketch:
+        """Made at its first use, because it takes 16 bytes for each weight, and only adaptive tau needs it."""
+        return Sketch(self._num_trained, self._job.seed)
 
     def write(self, update: np.ndarray, gradient: np.ndarray | None, *, number: int, sent_round: int) -> EncodedUpdate:
         """Encode float32 [P], and optionally a gradient's sketch, for round `number`.

@@ -53,6 +53,8 @@ class GossipObserver(RoleBase):
         self._progress = ServerProgress(job, (), at_s)
         self._rounds: dict[int, _RoundStates] = {}
         """Round -> the states reported for it so far. Peers do not wait for each other, so several rounds can be incomplete."""
+        self._failed: set[str] = set()
+        """Peers whose last report had no valid weights or measurements."""
         self._assessing: _RoundStates | None = None
         self._next_round = min(job.evaluate_every, job.rounds)
         """The next round that gets a record."""
@@ -169,20 +171,21 @@ class GossipObserver(RoleBase):
         received = self._rounds.setdefault(state.round, _RoundStates(event.at_s))
         if vector is None or not has_sound_metrics(state.metrics):
             received.unreadable.add(state.client)
+            self._failed.add(state.client)
         else:
             received.unreadable.discard(state.client)  # a restarted peer has reached this round again
+            self._failed.discard(state.client)
             self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
             received.states[state.client] = state
             received.vectors[state.client] = vector
+        if self._failed >= self._peers.keys():
+            self._progress.fail(f"training diverged: no peer had finite weights and metrics in round {state.round}")
         return [*ack, *self._assess(event.at_s)]
 
     def _assess(self, at_s: float) -> list[Instruction]:
         """Measure the next round once all peers have reported it, or its deadline has passed."""
         received = self._rounds.get(self._next_round)
         if received is None or self._assessing is not None or self._progress.phase != "training":
-            return []
-        if len(received.unreadable) == len(self._names):
-            self._progress.fail(f"training diverged: no peer had finite weights and metrics in round {self._next_round}")
             return []
         all_reported = len(received.unreadable.union(received.states)) == len(self._names)
         if not received.states or (not all_reported and at_s < received.first_at_s + self._job.round_deadline_s):

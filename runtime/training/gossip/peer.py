@@ -67,7 +67,7 @@ class GossipPeer(RoleBase):
         if not isinstance(result, GossipDone) or self._state is None or result.round != self._round:
             return []
         if result.vector is None:
-            return []  # training failed; the observer notices at its deadline
+            return self._report_state(result, at_s)  # training failed, so this peer stops
         self._state = GossipState(weight=result.weight, vector=result.vector)
         self._compute_s += result.compute_s
         out = self._send_half(at_s)
@@ -150,7 +150,7 @@ class GossipPeer(RoleBase):
         return [sent.send]
 
     def _report_state(self, done: GossipDone, at_s: float) -> list[Instruction]:
-        """Send the current state to the observer. These bytes do not count as the job's."""
+        """Send the current state to the observer, without weights if the training failed. These bytes do not count as the job's."""
         assert self._state is not None
         metrics = {
             "loss": done.loss,
@@ -175,7 +175,7 @@ class GossipPeer(RoleBase):
             num_examples=self._num_examples,
             metrics=metrics,
         )
-        sent = self._ports.up(message, pack_weights([self._state.vector]), at_s)
+        sent = self._ports.up(message, pack_weights([] if done.vector is None else [self._state.vector]), at_s)
         if sent is None:
             return []
         self._reports.add(sent.transfer_id)

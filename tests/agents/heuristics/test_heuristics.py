@@ -261,3 +261,13 @@ def test_the_receding_horizon_lets_queues_grow_and_shrink() -> None:
     backlogs = [0.005 + index * (device_s - gap_s) for index in range(NUM_LATER + 1)]
     costs = [Predictor(only).predict_one(make_observation(device__backlog_s=each, deadline_s=only.deadline_s)).cost[0] for each in backlogs]
     assert policy.values(RawState.from_observation(observation))[0, 0] == pytest.approx(sum(costs))
+
+
+def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() -> None:
+    _, catalogue = cost_models()
+    sent = next(d for d in catalogue.decisions if d.cuts == (0, END))
+    policy = RecedingHorizon(catalogue.restrict([sent]))
+    raw = RawState.from_observation(make_observation(deadline_s=catalogue.deadline_s))
+    free, own_free = policy.values(raw)[0, 0], policy.predictor.run(raw).cost[0, 0]
+    raw.prices = np.array([[0.0], [1e-4], [0.0]])
+    assert policy.values(raw)[0, 0] - free == pytest.approx((NUM_LATER + 1) * (policy.predictor.run(raw).cost[0, 0] - own_free), rel=1e-3)

@@ -6,6 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
@@ -25,7 +27,7 @@ from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.node.device.test_idle import run
-from tests.runtime.protocol_helpers import computed, decision, make_device, runs, sent, submit
+from tests.runtime.protocol_helpers import computed, decision, make_device, make_identity, runs, sent, submit
 
 AUDITED = ("goals.changed_answers=0.05", "workload.max_similarity=0")
 
@@ -33,13 +35,13 @@ AUDITED = ("goals.changed_answers=0.05", "workload.max_similarity=0")
 class Camera:
     """Its pictures show the three classes in turn.  `bound`: the build's evidence for int8."""
 
-    def __init__(self, *settings: str, bound: float = 0.01) -> None:
+    def __init__(self, *settings: str, bound: float = 0.01, **options: Any) -> None:
         manifest = replace(OWN, lossy_choices={"int8": replace(EVIDENCE, bound=bound)})
         scenario = scenario_of(list(settings))
         limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
         policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(manifest), without_privacy).as_rule()))
-        self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True)
+        self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True, **options)
         self.device._auditor._random.seed(0)
         self.messages = Counter[type]()
         self.ids = itertools.count()
@@ -85,6 +87,10 @@ def test_a_variant_that_begins_to_lose_a_class_is_withdrawn_and_the_audits_keep_
     assert {outcome.decided_by for outcome in outcomes} == {"policy"}
     assert (camera.goal.state, camera.goal.note) == ("at risk", "int8 of tiny is withdrawn, because it changed too many answers of c")
     assert not camera.messages[Work]
+    (hosted,) = camera.device.node.models.in_use.values()
+    assert camera.device._auditor.find_allowance(hosted).withdrawn == {"int8"}
+    camera.device._auditor._node = SimpleNamespace(limits=RequestLimits(allowance=Allowance(0.5)))
+    assert not camera.device._auditor.find_allowance(hosted).withdrawn
 
 
 @pytest.mark.slow
@@ -162,3 +168,34 @@ def test_every_example_of_a_batch_can_be_audited() -> None:
     tasks = [SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False) for number in range(3)]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
     assert [_summarise(SimpleNamespace(task=task, input=batch), logits) for task in tasks] == [0, 1, 2]
+
+
+def test_one_poor_class_shows_among_good_ones_and_after_a_long_clean_time() -> None:
+    """Every 15th answer of class 1 changes, which is too few for a withdrawal at a limit of 5 %."""
+    tally = Tally()
+    for _ in range(10_000):
+        tally.add([1], False, 0.05)
+    for number in range(15_000):
+        assert not tally.add([int(number % 10 == 0)], number % 150 == 0, 0.05)
+    assert 0.05 < tally.highest_share < 0.08
+
+
+def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
+    camera = Camera("workload.max_similarity=0", "goals.energy_joules=1e7", radio_power=RADIOS["lte"])
+    (first,) = camera.ask(1, gap_s=600)
+    balance = camera.device.ledger.balance
+    idle_joules = balance.energy.spent.total - first.energy_joules
+    assert idle_joules > 100
+    (second,) = camera.ask(1, gap_s=0)
+    assert second.energy_joules > idle_joules
+    assert balance.energy.spent.total == pytest.approx(first.energy_joules + second.energy_joules)
+    assert balance.request_joules < 1
+
+
+def test_a_request_gets_its_own_worker_while_a_cancelled_audit_still_runs() -> None:
+    camera = Camera(*AUDITED, identity=replace(make_identity("device"), cores=2))
+    camera.device._auditor._random.random = lambda: 0.0
+    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
+    out = camera.device.handle(submit(99, camera.now_s))
+    assert CancelRun(audit.worker) in out
+    assert [job.worker for job in runs(out)] == [1 - audit.worker]

@@ -148,3 +148,13 @@ def test_what_was_not_measured_is_refused(scenario: Scenario) -> None:
         build_cost_model(make_rich_profile(scenario), scenario, [decision(2, 5, codec="fp16", early_exit=False)])
     with pytest.raises(InvalidProfile, match="has no early exits"):
         build_cost_model(make_profile(scenario), scenario, [decision(2, 5)])
+
+
+def test_a_timeline_has_the_present_inputs_after_batches_of_other_sizes(model: CostModel) -> None:
+    predictor = Predictor(model.restrict([decision(2, 5)]))
+    raw = RawState.empty(1)
+    predictor.run(raw)
+    for num in range(2, 8):
+        predictor.run_exit_paths(RawState.empty(num))
+    raw.device_backlog_s = 0.25
+    assert predictor.run(raw).inputs["device_backlog_s"][0] == pytest.approx(0.25)

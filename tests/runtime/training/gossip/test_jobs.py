@@ -6,6 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, Gossip, LocalSpec, Message, PeerState, Round
 from drlctl.runtime.transport.frames import count_frame_bytes, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
@@ -142,3 +143,19 @@ def test_a_lost_half_is_counted_and_a_lost_measurement_is_not(kind: type[Message
     world.start()
     records = world.run(until_s=300.0).records
     assert [record.refused for record in records if record.refused] == ([dropped] if dropped else [])
+
+
+def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
+    """The peers fail in different rounds, between two evaluations."""
+    world = flat_world(gossip_job(2, rounds=100, evaluate_every=10))
+
+    def diverge(client: int) -> np.ndarray:
+        if world.now_s > 0.5 * (1 + client):
+            raise InvalidInput("the loss is not finite")
+        return optimum(client)
+
+    world.optimum = diverge
+    world.start()
+    report = world.run(until_s=300.0)
+    assert report.phase == "failed"
+    assert "diverged" in report.message
