@@ -95,7 +95,8 @@ def is_sound(accounts: Accounts) -> bool:
     """Whether accounts from a file have windows of the right length, and shares between 0 and 1."""
     windows = (accounts.requests, accounts.misses, accounts.dear_misses, accounts.traffic.spent, accounts.energy.spent)
     shares = (accounts.slot_left, accounts.miss_debt / MOST_MISSES, accounts.traffic.unknown_share, accounts.energy.unknown_share)
-    return all(len(window.slots) == NUM_SLOTS + 2 for window in windows) and all(0 <= share <= 1 for share in shares)
+    has_slots = accounts.slot_left > 0 and all(len(window.slots) == NUM_SLOTS + 2 for window in windows)
+    return has_slots and all(0 <= share <= 1 for share in shares)
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:

@@ -1,7 +1,7 @@
 """Receding horizon: the candidate with the least cost for this request and the next ones, if greedy decides those.
 
 Later requests are assumed to arrive at the estimated rate.  The queues grow by each decision's work and shrink with time, and the links
-keep their rates.  Later requests have this one's input size and prices.
+keep their rates.  Later requests are priced with this one's input size, machines and goals, but add the work of a usual request.
 Only the first decision is executed, and every request is planned anew.
 """
 

@@ -23,8 +23,6 @@ ALARM = math.log(1000)
 """The CUSUM threshold.  With a limit of 1 %, four changed answers in a row reach it.  Trust takes 447 unchanged ones of each class."""
 REMEMBERED_CHANGES = 40
 """The counts of a class are halved once the limit allows this many changed answers among them.  So old audits cannot hide new ones."""
-LEAST_CHANGES = 5
-"""The number of changed answers from which the share of a single class is reported.  Fewer often exceed the limit by chance."""
 
 
 @dataclass(slots=True)
@@ -44,8 +42,8 @@ class Tally:
     classes: dict[int, ClassCounts] = field(default_factory=dict)
     failed_class: int | None = None
     """The class in which the choice last failed.  After a failure, the evidence from the model's build does not count."""
-    failed_limit: float = 1.0
-    """The limit at that failure.  The failure does not count under a higher limit."""
+    failed_limit: float = 0.0
+    """The highest limit at which the choice has failed.  Its failures do not count under a higher one."""
     was_served: bool = False
     """Whether any client has received an answer computed with this choice."""
 
@@ -63,7 +61,7 @@ class Tally:
             if counts.suspicion >= ALARM:
                 self.classes = {}
                 self.failed_class = number
-                self.failed_limit = limit
+                self.failed_limit = max(self.failed_limit, limit)
                 return True
         return False
 
@@ -72,10 +70,12 @@ class Tally:
         counts = (self.classes.get(number, ClassCounts()) for number in classes)
         return all(_compare_shares(limit / 3, limit, one.num_audited, one.num_changed) >= TRUST for one in counts)
 
-    @property
-    def highest_share(self) -> float:
-        """The highest share of changed answers: of all classes together, or of one class with at least LEAST_CHANGES."""
-        shown = [self.overall, *(one for one in self.classes.values() if one.num_changed >= LEAST_CHANGES)]
+    def find_highest_share(self, limit: float) -> float:
+        """The highest share of changed answers: of all classes together, or of one class that is clearly above the limit.
+
+        The root of a Poisson count has a standard deviation of about a half.  So a margin of 1 on the root is two deviations.
+        """
+        shown = [self.overall, *(one for one in self.classes.values() if one.num_changed**0.5 > (limit * one.num_audited) ** 0.5 + 1)]
         return max(one.num_changed / max(1, one.num_audited) for one in shown)
 
     @property

@@ -94,6 +94,7 @@ def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
         '{"balance": {"period_s": 0}}',
         '{"balance": {"misses": {"slots": []}}, "saved_at_s": 1e12}',
         '{"balance": {"miss_debt": 1e6}}',
+        '{"balance": {"slot_left": 0}, "saved_at_s": 1e12}',
         '{"balance": {"energy": {"unknown_share": 1e9}}}',
     ],
 )

@@ -83,7 +83,6 @@ class Auditor:
         self._unchecked = Counter[str]()
         """Model version -> the number of its lossy answers since the last audit of one."""
         self._num_answers = self._alarmed_until = 0
-        self._is_suspicious = False
         self._running_id = -1
         self.is_urgent = False
         """Whether the running audit may delay requests."""
@@ -98,14 +97,11 @@ class Auditor:
         """The unfinished audit."""
         return self._requests.get(self._running_id)
 
-    @property
-    def _num_unchecked(self) -> int:
-        """The number of lossy answers since the last audit, for the model in use that has most."""
-        return max((self._unchecked[hosted.version] for hosted in self._node.models.in_use.values()), default=0)
-
-    @property
-    def _needs_urgent_audit(self) -> bool:
-        return self._is_suspicious or self._num_unchecked >= URGENT_AFTER
+    def _needs_urgent_audit(self, hosted: HostedModel, served: str) -> bool:
+        """Whether an answer is of a lossy choice that has just changed answers, or of a model with many unchecked ones."""
+        if served == EXACT:
+            return False
+        return self._find_tally(hosted, served).overall.suspicion > SUSPICIOUS or self._unchecked[hosted.version] >= URGENT_AFTER
 
     def _find_tally(self, hosted: HostedModel, choice: str) -> Tally:
         """The tally of a choice, which is added if it is new."""
@@ -123,7 +119,9 @@ class Auditor:
             return allowance
         classes = name_classes(hosted.manifest)
         trusted = frozenset(choice for choice, tally in tallies.items() if classes and tally.proves(classes, self._limit))
-        failed = frozenset(choice for choice, one in tallies.items() if one.failed_class is not None and self._limit <= one.failed_limit)
+        failed = frozenset(
+            choice for choice, one in tallies.items() if one.failed_class is not None and self._limit <= (one.failed_limit or 1)
+        )
         return replace(allowance, trusted=trusted, withdrawn=failed - trusted)
 
     def sample(self, request: DeviceRequest, outputs: Payload) -> None:
@@ -139,7 +137,7 @@ class Auditor:
                 return  # the owner accepts whatever it changes
             self._unchecked[task.hosted.version] += 1
             self._find_tally(task.hosted, served).was_served = True
-        is_chosen = (served != EXACT and self._needs_urgent_audit) or self._random.random() < SAMPLED_SHARE
+        is_chosen = self._needs_urgent_audit(task.hosted, served) or self._random.random() < SAMPLED_SHARE
         if not is_chosen or (summary := _summarise(request, outputs)) is None:
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
@@ -167,7 +165,7 @@ class Auditor:
         if not self._waiting or self.running is not None or self._node.is_stopping:
             return None
         energy = self._ledger.balance.energy
-        self.is_urgent = self._needs_urgent_audit and self._waiting[-1].wanted == EXACT
+        self.is_urgent = self._needs_urgent_audit(self._waiting[-1].request.task.hosted, self._waiting[-1].served)
         if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
             return None
         self._sample = self._waiting.pop()
@@ -233,26 +231,25 @@ class Auditor:
             self._ledger.has_news = True
             if sample.served != EXACT:
                 self._alarmed_until = self._num_answers + PAUSE_ANSWERS
-        self._is_suspicious = bool(classes) and sample.served != EXACT and tally.overall.suspicion > SUSPICIOUS
 
     def view_goal(self) -> list[GoalView]:
         """The state of the goal that limits changed answers; empty if there is no limit to watch."""
         if not self._limit:
             return []
         shares = [0.0]
-        if self._num_unchecked >= BLIND_AFTER:
-            notes = [f"{self._num_unchecked} lossy answers could not be audited"]
-        else:
-            notes = []
-        is_at_risk = bool(notes) or self._num_answers < self._alarmed_until
+        notes = []
+        is_at_risk = self._num_answers < self._alarmed_until
         for hosted in self._node.models.in_use.values():
+            if (num_unchecked := self._unchecked[hosted.version]) >= BLIND_AFTER:
+                notes.append(f"{num_unchecked} lossy answers could not be audited")
+                is_at_risk = True
             allowance = self.find_allowance(hosted)
             for choice, tally in self._ledger.tallies.get(hosted.version, {}).items():
                 if tally.was_served and tally.failed_class is not None and choice in allowance.withdrawn:
                     answers = name_classes(hosted.manifest).get(tally.failed_class, "all classes")
                     notes.append(f"{choice} of {hosted.manifest.model} is withdrawn, because it changed too many answers of {answers}")
                 elif tally.was_served:
-                    shares.append(tally.highest_share)
+                    shares.append(tally.find_highest_share(self._limit))
         is_at_risk |= max(shares) > self._limit
         note = "; ".join(notes) or f"{self._node.counters['audits']} audits since the start"
         return [GoalView("changed_answers", "at risk" if is_at_risk else "met", self._limit, max(shares), note=note[:MAX_NOTE_CHARS])]

@@ -79,7 +79,7 @@ class GossipObserver(RoleBase):
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Add the record of a measured round."""
-        if not isinstance(result, Assessed) or self._assessing is None:
+        if not isinstance(result, Assessed) or self._assessing is None or self._progress.phase != "training":
             return []
         received = self._assessing
         self._assessing = None
@@ -138,6 +138,7 @@ class GossipObserver(RoleBase):
         return [self._start_peer(name, at_s) for name in self._peers]
 
     def _start_peer(self, name: str, at_s: float) -> Instruction:
+        self._failed.discard(name)
         self._timers[name] = RetransmissionTimer(AGAIN_S)
         self._timers[name].send(at_s)
         return self._hand_out(name)
@@ -178,7 +179,7 @@ class GossipObserver(RoleBase):
             self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
             received.states[state.client] = state
             received.vectors[state.client] = vector
-        if self._failed >= self._peers.keys():
+        if self._peers.keys() <= self._failed or self._peers.keys() <= received.unreadable:
             self._progress.fail(f"training diverged: no peer had finite weights and metrics in round {state.round}")
         return [*ack, *self._assess(event.at_s)]
 
@@ -187,7 +188,7 @@ class GossipObserver(RoleBase):
         received = self._rounds.get(self._next_round)
         if received is None or self._assessing is not None or self._progress.phase != "training":
             return []
-        all_reported = len(received.unreadable.union(received.states)) == len(self._names)
+        all_reported = len(received.unreadable.union(received.states, self._failed)) == len(self._names)
         if not received.states or (not all_reported and at_s < received.first_at_s + self._job.round_deadline_s):
             return []
         self._assessing = self._rounds.pop(self._next_round)

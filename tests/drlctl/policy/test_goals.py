@@ -171,13 +171,13 @@ def test_every_example_of_a_batch_can_be_audited() -> None:
 
 
 def test_one_poor_class_shows_among_good_ones_and_after_a_long_clean_time() -> None:
-    """Every 15th answer of class 1 changes, which is too few for a withdrawal at a limit of 5 %."""
+    """Every tenth answer of class 1 changes, which is too few for a withdrawal at a limit of 5 %."""
     tally = Tally()
     for _ in range(10_000):
         tally.add([1], False, 0.05)
     for number in range(15_000):
-        assert not tally.add([int(number % 10 == 0)], number % 150 == 0, 0.05)
-    assert 0.05 < tally.highest_share < 0.08
+        assert not tally.add([int(number % 10 == 0)], number % 100 == 0, 0.05)
+    assert 0.09 < tally.find_highest_share(0.05) < 0.11
 
 
 def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
