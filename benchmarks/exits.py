@@ -1,95 +1,57 @@
-"""Benchmark of the two ways to get early exits: trained with the network (`models build`), or fitted afterwards (`models add`).
+"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's answers.
 
-    python -m benchmarks.exits FASHION_MNIST
+    python -m benchmarks.exits WEIGHTS PICTURES
 
-FASHION_MNIST is the folder with the four files of that data set.  Both ways have the same residual network and the same two places.
-Thresholds are calibrated on one half of the test pictures, and judged on the other.  It takes about five minutes.
+It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does.  WEIGHTS are those of timm/efficientnet_lite0.ra_in1k.
+PICTURES has a folder for each class.  The thresholds come from the validation pictures, and all figures from the test pictures.
+With the 81 classes of the Grocery Store data set, it takes about ten minutes.
 """
 
 from __future__ import annotations
 
 import argparse
-import gzip
+import tempfile
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
-import torch
-from torch import nn
-from torch.utils.flop_counter import FlopCounterMode
 
-from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
-from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, _fit_head
-from drlctl.runtime.models.learn.train import train_network, use_seed
-from drlctl.runtime.models.networks.pixels import PixelInput
-from drlctl.runtime.models.networks.resnet import ResNet
-from drlctl.runtime.models.spec.zoo import FitSpec
-
-NUM_TRAINED, SIDE = 12_000, 28
-CHANGED = 0.01
+from drlctl.runtime.artifacts.examples import load_exit_results
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.inference.early_exit import take_exits
+from drlctl.runtime.models.added.training_spec import make_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.learn import trained_network
+from drlctl.runtime.models.learn.export import Untraceable
+from drlctl.runtime.models.spec.options import ModelOptions
 
 
-def read_examples(folder: Path, split: str) -> Examples:
-    images, labels = (gzip.decompress(next(folder.glob(f"{split}-{kind}-*.gz")).read_bytes()) for kind in ("images", "labels"))
-    pictures = np.frombuffer(images, np.uint8, offset=16).reshape(-1, 1, 1, SIDE, SIDE).copy()
-    return Examples(images=pictures, labels=np.frombuffer(labels, np.uint8, offset=8).astype(np.int64))
-
-
-def observe(whole: nn.Module, network: ResNet, examples: Examples) -> tuple[np.ndarray, list[np.ndarray]]:
-    """The logits [exits, N, classes], and the mean and deviation of each channel at the early exits."""
-    features: list[np.ndarray] = []
-
-    def pool(_: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        features.append(torch.cat([inputs[0].mean((2, 3)), inputs[0].std((2, 3))], dim=1).numpy())
-
-    hooks = [head.register_forward_pre_hook(pool) for head in network.exits[:-1]]
-    with torch.no_grad():
-        logits = np.stack(whole(torch.from_numpy(examples.array[:, 0])))
-    for hook in hooks:
-        hook.remove()
-    return logits, features
-
-
-def measure_costs(whole: nn.Module, network: ResNet, examples: Examples) -> list[float]:
-    """The share of the operations up to each exit."""
-    done: list[int] = []
-    with FlopCounterMode(display=False) as counter:
-        hooks = [head.register_forward_pre_hook(lambda *_: done.append(counter.get_total_flops())) for head in network.exits]
-        whole(torch.from_numpy(examples.array[0]))
-    for hook in hooks:
-        hook.remove()
-    return [flops / done[-1] for flops in done]
-
-
-def describe(logits: np.ndarray, labels: np.ndarray, costs: list[float]) -> str:
-    half = len(labels) // 2
-    entropies, answers = compute_normalised_entropy(logits), logits.argmax(axis=2)
-    thresholds = calibrate_thresholds(entropies[:, :half], (answers == answers[-1])[:, :half], costs, CHANGED)
-    taken = take_exits(entropies[:, half:], thresholds)
-    given = answers[taken, np.arange(half, len(labels))]
-    accuracies = ", ".join(f"{share:.1%}" for share in (answers == labels).mean(axis=1))
-    return f"{accuracies} | {1 - np.take(costs, taken).mean():.1%} | {(given != answers[-1, half:]).mean():.1%}"
+def describe(folder: Path) -> str:
+    manifest = load_manifest(folder)
+    info = manifest.variants["fp32"]
+    results = load_exit_results(folder, "test", "fp32")
+    costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
+    places = costs_s / costs_s[-1]
+    exits = ", ".join(f"{accuracy:.1%} after {place:.0%}" for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True))
+    taken = take_exits(results.entropies, info.exit_thresholds)
+    return f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} | {1 - places[taken].mean():.1%}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path)
-    folder = parser.parse_args().folder
-    train = read_examples(folder, "train").select_rows(slice(NUM_TRAINED))
-    test = read_examples(folder, "t10k").select_rows(slice(6000))
-    print("| seed | exits | accuracy of each | operations saved | answers changed |\n" + "|---" * 5 + "|")
-    for seed in range(3):
-        for way, exit_weights in {"trained": (1.0, 1.0, 1.0), "fitted": (0.0, 0.0, 1.0)}.items():
-            with use_seed(seed):
-                network = ResNet(channels=1, num_classes=10, blocks=2, width=1.0)
-                whole = PixelInput(nn.Sequential(nn.AvgPool2d(2), network))
-                train_network(whole, train, FitSpec(epochs=4), exit_weights=exit_weights)
-            logits, features = observe(whole, network, test)
-            if way == "fitted":
-                seen_logits, seen_features = observe(whole, network, train.select_rows(slice(MAX_FITTED)))
-                heads = [_fit_head(values, seen_logits[-1]) for values in seen_features]
-                logits[:-1] = [values @ head.weight + head.bias for values, head in zip(features, heads, strict=True)]
-            print(f"| {seed} | {way} | {describe(logits, test.labels, measure_costs(whole, network, test))} |", flush=True)
+    parser.add_argument("weights")
+    parser.add_argument("pictures")
+    parser.add_argument("--network", default="efficientnet-lite0", help="a name of the zoo, or package.module:factory")
+    parser.add_argument("--epochs", type=int, default=0, help="by default those of `drlctl models build`")
+    given = parser.parse_args()
+    options = ModelOptions(name="exits", data=given.pictures, weights=given.weights, num_exits=2, variants=("fp32",), epochs=given.epochs)
+    spec = make_spec(given.network, options)
+    print("| exits | pictures | accuracy of each, and its share of the time | accuracy with thresholds | time saved |\n" + "|---" * 5 + "|")
+    with tempfile.TemporaryDirectory() as cache:
+        # The build fits the exits of a network that it cannot trace.
+        with mock.patch.object(trained_network, "add_exits", side_effect=Untraceable):
+            print(f"| fitted | {describe(build_spec(spec, Path(cache)))} |", flush=True)
+        print(f"| trained | {describe(build_spec(spec, Path(cache)))} |")
 
 
 if __name__ == "__main__":

@@ -53,9 +53,9 @@ def check_beside(job: JobConfig, fit: FitJob) -> None:
     require(highest <= fit.tau.max_tau, f"fit.tau.max_tau must be at least {highest}, got {fit.tau.max_tau}")
 
 
-def make_endless(fit: FitJob, tau: TauSpec | None = None) -> FitJob:
-    """The job as it runs beside requests: without an end, without saved weights, and with decided taus unless `tau` has a rule."""
-    rule = tau or msgspec.structs.replace(fit.tau, rule="decided")
+def make_endless(fit: FitJob) -> FitJob:
+    """The job as it runs beside requests: without an end, without saved weights, and with decided taus."""
+    rule = msgspec.structs.replace(fit.tau, rule="decided")
     return msgspec.structs.replace(fit, rounds=ENDLESS, target_accuracy=None, folder="", tau=rule)
 
 

@@ -192,11 +192,11 @@ def _describe_allowed(message: str, kind: Any) -> str:
     parent = None
     for name in [part for part in place.split(".") if part]:
         parent = kind
-        kind = _find_field_type(kind, name.split("[")[0])
+        kind = _map_fields(kind).get(name.split("[")[0])
     if "Invalid value" in message:  # of the field that chooses among several structs
         names = _list_tags(parent, place.rpartition(".")[2])
     else:
-        names = _list_literals(kind) if "enum value" in message else _list_struct_fields(kind)
+        names = _list_literals(kind) if "enum value" in message else list(_map_fields(kind))
     if not names:
         return ""
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
@@ -214,27 +214,17 @@ def _list_literals(kind: Any) -> list[str]:
 
 def _list_tags(kind: Any, field: str) -> list[str]:
     """The values by which `field` chooses one of a union's structs."""
-    configs = [
-        member.__struct_config__ for member in _list_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)
-    ]
+    configs = [struct.__struct_config__ for struct in _list_structs(kind)]
     return [str(config.tag) for config in configs if config.tag_field == field]
 
 
-def _find_field_type(kind: Any, name: str) -> Any:
-    for candidate in _list_members(kind):
-        if isinstance(candidate, type) and issubclass(candidate, msgspec.Struct):
-            for field in msgspec.structs.fields(candidate):
-                if field.encode_name == name:
-                    return field.type
-    return None
+def _map_fields(kind: Any) -> dict[str, Any]:
+    """Name in a file -> type, for the fields of a struct or of a union's structs."""
+    return {field.encode_name: field.type for struct in _list_structs(kind) for field in msgspec.structs.fields(struct)}
 
 
-def _list_struct_fields(kind: Any) -> list[str]:
-    names: dict[str, None] = {}
-    for candidate in _list_members(kind):
-        if isinstance(candidate, type) and issubclass(candidate, msgspec.Struct):
-            names.update(dict.fromkeys(field.encode_name for field in msgspec.structs.fields(candidate)))
-    return list(names)
+def _list_structs(kind: Any) -> list[type[msgspec.Struct]]:
+    return [member for member in _list_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)]
 
 
 def _list_members(kind: Any) -> tuple[Any, ...]:

@@ -34,7 +34,7 @@ from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.files import open_regular, replace_directory
+from drlctl.runtime.files import encode_json, open_regular, replace_directory
 from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 
 MANIFEST_NAME = "manifest.json"
@@ -234,7 +234,7 @@ def pack_bundle(bundle: Bundle) -> Bundle:
     weights = pack_tensors(dict(sorted(bundle.arrays.items())))
     manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
     manifest = msgspec.structs.replace(manifest, digest=_hash_manifest(manifest))
-    text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
+    text = encode_json(manifest)
     files = BundleFiles(text, weights)
     return msgspec.structs.replace(bundle, manifest=manifest, files=files)
 

@@ -208,18 +208,10 @@ class PassThrough(BaseFeaturesExtractor):
 class CandidateScoringPolicy(ActorCriticPolicy):
     """PPO's policy: a categorical distribution over candidates with their scores as logits, and a value network."""
 
-    def __init__(
-        self,
-        observation_space: spaces.Dict,
-        action_space: spaces.Discrete,
-        lr_schedule: Schedule,
-        *,
-        scoring: ScoringConfig,
-        **kwargs: Any,
-    ) -> None:
+    def __init__(self, *args: Any, scoring: ScoringConfig, **kwargs: Any) -> None:
         self.scoring = scoring
         kwargs["features_extractor_class"] = PassThrough
-        super().__init__(observation_space, action_space, lr_schedule, **kwargs)
+        super().__init__(*args, **kwargs)
 
     def _build(self, lr_schedule: Schedule) -> None:
         space = cast(spaces.Dict, self.observation_space)
@@ -278,18 +270,10 @@ class ScoringQNetwork(QNetwork):
 class CandidateScoringDQNPolicy(DQNPolicy):
     """DQN's policy, with a ScoringQNetwork."""
 
-    def __init__(
-        self,
-        observation_space: spaces.Dict,
-        action_space: spaces.Discrete,
-        lr_schedule: Schedule,
-        *,
-        scoring: ScoringConfig,
-        **kwargs: Any,
-    ) -> None:
+    def __init__(self, *args: Any, scoring: ScoringConfig, **kwargs: Any) -> None:
         self.scoring = scoring
         kwargs["features_extractor_class"] = PassThrough
-        super().__init__(observation_space, action_space, lr_schedule, **kwargs)
+        super().__init__(*args, **kwargs)
 
     def make_q_net(self) -> ScoringQNetwork:
         """Make the online or the target network."""

@@ -63,17 +63,18 @@ class HeldOut:
         """The cost model of the candidates."""
         return self._sim.cost_model
 
-    def costs(self, choose: Chooser, *, with_job: bool = True) -> NDArray[np.float64]:
+    def costs(self, choose: Chooser) -> NDArray[np.float64]:
         """Mean cost per request of each episode, [episodes].  Wrong answers count by their measured probability.
 
-        `with_job` subtracts the reward for the training job's progress, which can make a cost negative.
+        The reward for a training job's progress is subtracted, which can make a cost negative.
         """
-        return self._run(lambda raw: choose(self.encoder.encode(raw)), with_job)
+        return self._run(lambda raw: choose(self.encoder.encode(raw)), True)
 
     def evaluate_policy(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
         """Mean cost per request of each episode, [episodes], for a policy whose decisions are among those of the simulator.
 
-        Without `tau`, a training job keeps its first tau.  Raises InvalidDecision for other decisions.
+        `with_job`: whether the reward for a training job's progress is subtracted.
+        Without `tau`, that job keeps its first tau.  Raises InvalidDecision for other decisions.
         """
         actions = np.array([self.cost_model.find(decision) for decision in policy.decisions])
         policy.reset(0)

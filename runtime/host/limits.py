@@ -33,9 +33,9 @@ def count_usable_cores() -> int:
     return max(1, round(count_usable_processors()))
 
 
-def describe_processor(system: Path = SYSTEM) -> str:
+def describe_processor() -> str:
     """Name of the board or processor, and the cores that this process may use: `Raspberry Pi 4 Model B, 4 cores`."""
-    text = _read(system / "proc/cpuinfo")
+    text = _read(SYSTEM / "proc/cpuinfo")
     names = re.findall(r"^(?:model name|Model)\s*: *(.+)$", text, re.MULTILINE)  # the board comes last
     cores = count_usable_processors()
     return f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"

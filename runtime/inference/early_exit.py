@@ -21,6 +21,7 @@ from itertools import product
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.examples import sample_indices
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.engine import Engine
 
@@ -113,8 +114,7 @@ def _list_candidates(entropies: np.ndarray) -> list[np.ndarray]:
     num_outer, num_examples = entropies.shape
     tried = [_list_thresholds(np.sort(row))[1] for row in entropies]
     most = max(2, int((MAX_CASES / num_examples) ** (1 / max(1, num_outer))))
-    spaced = [np.linspace(0, len(row) - 1, min(len(row), most)).round().astype(np.int64) for row in tried]
-    return [row[index] for row, index in zip(tried, spaced, strict=True)]
+    return [row[sample_indices(len(row), most)] for row in tried]
 
 
 def _check(entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, max_accuracy_loss: float) -> None:

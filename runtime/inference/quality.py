@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from drlctl.runtime.artifacts.examples import sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, MIN_LABEL_PROBABILITY, TENSORS
 from drlctl.runtime.errors import InvalidInput
@@ -200,8 +201,7 @@ def _take_first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
 
 def _sample_columns(values: np.ndarray) -> np.ndarray:
     """[C, N] -> at most MAX_VALUES evenly spaced columns."""
-    size = values.shape[1]
-    return values[:, np.linspace(0, size - 1, min(size, MAX_VALUES)).round().astype(np.int64)]
+    return values[:, sample_indices(values.shape[1], MAX_VALUES)]
 
 
 def _narrow_dtype(classes: np.ndarray, count: int) -> np.ndarray:

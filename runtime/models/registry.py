@@ -101,16 +101,16 @@ def add_folder(source: Path, cache: Path | None = None) -> Path:
     return folder
 
 
-def remove(name: str, cache: Path | None = None) -> None:
+def remove(name: str) -> None:
     """Remove one of the user's models with all its folders, and the imported files that no model needs.  Raises UnknownModel."""
-    if name not in list_names(cache):
-        raise UnknownModel(describe_unknown_name("model", name, list_names(cache)))
-    if name in ZOO and not _get_path(name, cache).exists():
+    if name not in list_names():
+        raise UnknownModel(describe_unknown_name("model", name, list_names()))
+    if name in ZOO and not _get_path(name, None).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
-    _get_path(name, cache).unlink(missing_ok=True)
-    _get_cached_path(name, cache).unlink(missing_ok=True)
-    parent = get_models_dir(cache)
-    earlier = list_folders(get_cached_models_dir(cache), name) if name not in ZOO else []
+    _get_path(name, None).unlink(missing_ok=True)
+    _get_cached_path(name, None).unlink(missing_ok=True)
+    parent = get_models_dir()
+    earlier = list_folders(get_cached_models_dir(), name) if name not in ZOO else []
     for folder in {*list_folders(parent, name), *earlier}:
         shutil.rmtree(folder)
     entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))

@@ -213,23 +213,20 @@ class FitSession:
             raise InvalidInput(f"set_tau needs a job with tau.rule 'decided' and tau in 1..{rule.max_tau}, got {rule.rule!r} and {tau}")
         self._sessions[self._server].send(SetTau(job=self.job.name, tau=tau))
 
-    def revive(self) -> list[str]:
-        """Restore the roles of nodes that have restarted, and return their names. Skips nodes that do not answer.
+    def revive(self) -> None:
+        """Restore the roles of nodes that have restarted. Skips nodes that do not answer.
 
         `report` restores the server's role, and edges restore the roles of the devices that they invite.
         """
-        revived = []
         for name in self._list_present():
             try:
                 if name != self._server and isinstance(self._query(name, self.job.rounds, connect_s=POLL_S), Failure):
                     self._send_start(name)  # no need to wait for FitReady: the node joins when it is ready
-                    revived.append(name)
             except PeerLost:
                 continue
         if len(self._sessions) < len(self._places):
             with suppress(PeerLost, InvalidInput):
                 self._invite()
-        return revived
 
     def stop(self, *, erase: bool = False) -> None:
         """Stop the job on every node that answers. `erase` also removes the job's state from the nodes' disks.

@@ -16,8 +16,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 import typer.main
 from msgspec.structs import replace
+from PIL import Image
 
 from benchmarks.__main__ import descriptions
 from benchmarks.in_process import Federated
@@ -30,6 +32,7 @@ from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
 from tests.envs.simulation.compiled import test_job
 from tests.runtime.models.building.test_combined import BODY, SIGNATURE, add, colours
+from tests.runtime.models.learn import test_transfer
 from tests.runtime.models.onnx_files import EYE
 
 pytestmark = pytest.mark.slow
@@ -153,10 +156,12 @@ def test_fit_kills(run: Run) -> None:
 
 
 def test_exits(run: Run) -> None:
-    for split in ("train", "t10k"):
-        Path(f"{split}-images-0.gz").write_bytes(gzip.compress(bytes(16) + bytes(range(28)) * 28 * 64))
-        Path(f"{split}-labels-0.gz").write_bytes(gzip.compress(bytes(8) + bytes(range(8)) * 8))
-    assert "| fitted |" in run("exits .")
+    torch.save(test_transfer.pretrained().state_dict(), "weights.pt")
+    for number in range(120):
+        file = Path("pictures", str(number % 2), f"{number}.png")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (32, 32), (number, 200 * (number % 2), 0)).save(file)
+    assert "| trained |" in run(f"exits weights.pt pictures --network {test_transfer.FACTORY} --epochs 1")
 
 
 def test_fleets(run: Run) -> None:

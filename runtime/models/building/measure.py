@@ -15,7 +15,7 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sam
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, PictureInput, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.files import write_json
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
@@ -170,4 +170,4 @@ def _calibrate_exits(info: VariantInfo, manifest: Manifest, results: ExitResults
 
 def write_manifest(manifest: Manifest, directory: Path) -> None:
     """Write a model directory's manifest atomically."""
-    write_atomically(directory / MANIFEST_NAME, msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n")
+    write_json(directory / MANIFEST_NAME, manifest)

@@ -28,6 +28,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.layers import freeze_lowest_layers
 from drlctl.runtime.training.common.probe import is_same_answer, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.training.data.job import load_job_data
 
 EVALUATION_BATCH = 256
 EVALUATION_VALUES = 1 << 21
@@ -187,3 +188,16 @@ def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
     """Which answers are right, bool [N]. An answer whose logit is not finite is wrong."""
     highest, answers = logits.max(dim=1)
     return np.asarray(highest.isfinite().numpy() & (answers.numpy() == labels))
+
+
+class ServerNetwork:
+    """The job's network at a server or an observer, and the test split of its data set."""
+
+    def __init__(self, prepare: Prepare) -> None:
+        self.network = make_server_network(prepare)
+        self._test = load_job_data(prepare.job).test
+
+    def evaluate(self, weights: np.ndarray) -> tuple[float, float]:
+        """(accuracy, loss) of weights float32 [P] on the test split."""
+        flat.from_vector(self.network, weights)
+        return evaluate_network(self.network, self._test)

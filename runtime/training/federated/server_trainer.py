@@ -17,7 +17,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decod
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
 
 if TYPE_CHECKING:
-    from drlctl.runtime.training.federated.server_network import ServerNetwork
+    from drlctl.runtime.training.common.network import ServerNetwork
 
 
 class ServerTrainer:
@@ -31,7 +31,7 @@ class ServerTrainer:
         """Number of values in the weights that have gradients."""
         self.prepared = _take_first_weights(prepare, job.model_facts.num_parameters)
         if self.prepared.weights is not None and not job.data.is_own:
-            from drlctl.runtime.training.federated.server_network import ServerNetwork  # imports torch
+            from drlctl.runtime.training.common.network import ServerNetwork  # imports torch
 
             self._tested = ServerNetwork(prepare)
             _, loss = self._tested.evaluate(self.prepared.weights)

@@ -129,10 +129,9 @@ class UpdateCodec:
             return
         memory = load_state((folder / MEMORY_NAME).read_bytes())
         size = self._num_trained
-        if memory.num_elements not in (size, self._num_parameters):
+        if memory.num_elements != size:
             raise InvalidCheckpoint(f"{folder / MEMORY_NAME} is for updates of {memory.num_elements} values, expected {size}; remove it")
-        # earlier versions also compressed the running statistics, which come last
-        self._memory = msgspec.structs.replace(memory, num_elements=size, residual=memory.residual[:size], momentum=memory.momentum[:size])
+        self._memory = memory
 
 
 def derive_codec_seed(prepare: Prepare) -> int:

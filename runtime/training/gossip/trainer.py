@@ -10,7 +10,7 @@ import numpy as np
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
 from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
-from drlctl.runtime.training.common.network import evaluate_network, make_job_network, make_server_network
+from drlctl.runtime.training.common.network import ServerNetwork, make_job_network
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
@@ -51,9 +51,9 @@ class ObserverTrainer:
     def __init__(self, prepare: Prepare) -> None:
         job = prepare.job
         self._is_local = job.architecture == "local"
-        self._network = make_server_network(prepare)
-        self._test = load_job_data(job).test
-        self.prepared = Prepared(job=job.name, num_parameters=flat.count_elements(self._network), weights=flat.to_vector(self._network))
+        self._server = ServerNetwork(prepare)
+        weights = flat.to_vector(self._server.network)
+        self.prepared = Prepared(job=job.name, num_parameters=len(weights), weights=weights)
 
     def assess(self, task: Assess) -> Assessed:
         """Measure the consensus distance of the trained parameters, and the accuracy and loss of the peers' mean weights.
@@ -64,11 +64,7 @@ class ObserverTrainer:
             vectors = [state.vector for state in task.states]
         else:
             vectors = [compute_consensus(task.states).astype(np.float32)]
-        accuracy, loss = np.mean([self._evaluate(vector) for vector in vectors], axis=0).tolist()
-        num_trained = flat.count_trainable(self._network)
+        accuracy, loss = np.mean([self._server.evaluate(vector) for vector in vectors], axis=0).tolist()
+        num_trained = flat.count_trainable(self._server.network)
         trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]
         return Assessed(job=task.job, accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
-
-    def _evaluate(self, weights: np.ndarray) -> tuple[float, float]:
-        flat.from_vector(self._network, weights)
-        return evaluate_network(self._network, self._test)

@@ -124,11 +124,11 @@ def test_statistics_that_are_none_are_refused() -> None:
         sent(sender, np.append(np.zeros(SIZE - 1, np.float32), np.float32(np.nan)), 2, "identity")
 
 
-def test_a_memory_from_before_is_gone_on_with(tmp_path: Path) -> None:
-    """The old format also has an error of the statistics. State of another network is refused."""
-    residual = np.zeros(SIZE, np.float32)
-    residual[[3, TRAINED]] = 7.0
-    (tmp_path / MEMORY_NAME).write_bytes(save_state(CompressorState(num_elements=SIZE, round_number=4, residual=residual)))
+def test_a_saved_memory_is_used_again(tmp_path: Path) -> None:
+    """The state of another network is refused."""
+    residual = np.zeros(TRAINED, np.float32)
+    residual[3] = 7.0
+    (tmp_path / MEMORY_NAME).write_bytes(save_state(CompressorState(num_elements=TRAINED, round_number=4, residual=residual)))
     sender = exchange("topk1+ef")
     sender.restore(tmp_path)
     decoded = read(exchange("topk1+ef"), *sent(sender, np.zeros(SIZE, np.float32), 5, "topk1+ef")).update
